@@ -130,6 +130,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "app",
         "calls.readiness_read",
         "calls.requests",
+        "common.forks",
         "common.moved_modules",
         "common.versions",
         "core",

@@ -155,6 +155,36 @@ def unshared_file(name: str) -> Iterator[tuple[int, str]]:
             os.unlink(path)
 
 
+_MFD_CLOEXEC_AND_ALLOW_SEALING = 3
+_F_ADD_SEALS = 1033
+_F_SEAL_SEAL_SHRINK_AND_GROW = 7
+"""Numbers of Linux. A Python that was built for an old C library defines neither them nor os.memfd_create."""
+
+
+def create_shared_memory(name: str, size_bytes: int) -> int:
+    """Return a descriptor of zeroed memory, which takes no space on any mount and is freed with its last user.
+
+    Its pages are allocated and its size is sealed, so no access to a mapping raises SIGBUS. Raises OSError, on macOS
+    always.
+    """
+    import ctypes
+
+    create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
+    if create is None:
+        raise OSError(errno.ENOSYS, "this system has no memfd_create")
+    descriptor: int = create(name.encode(), _MFD_CLOEXEC_AND_ALLOW_SEALING)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), f"memfd_create: {os.strerror(ctypes.get_errno())}")
+    try:
+        os.fchmod(descriptor, 0o600)
+        os.pwrite(descriptor, bytes(size_bytes), 0)
+        fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SEAL_SHRINK_AND_GROW)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
 def copy_file(source: str, descriptor: int) -> None:
     """Copy the content of a file to an empty one. Raises OSError."""
     with open(source, "rb") as file:

@@ -1,18 +1,24 @@
-"""The lease file (log.db.lease), in which a node shows its read lease to the other processes of its machine.
+"""The lease memory, in which a node shows its read lease to other processes, and the lease file that names it.
 
-The node writes one record through a mapping, so its hub does not wait for the disk. Python has no memory fences, so a
-reader may see a mixture of two records. The checksum reveals that, and the reader then asks the node instead. Both
-sides pass through system calls that order their accesses, also on ARM: the node sends its acknowledgement after it has
-written the record, and a reader gets the record from pread before it opens a version of a database.
+The record changes all the time, so it is in anonymous shared memory. A store into a mapped file would raise SIGBUS on a
+full disk that copies on write, and would block while the volume is frozen. A reader receives a descriptor of the memory
+from the socket log.db.lease.sock, which also works across containers.
 
-The checksum also covers the identities of the file and of the clock. So a record is void in a copy of the directory,
-after a reboot, and in a process whose clock has another origin. Nothing in the file is ever synced or needed again.
+The lease file (log.db.lease) holds only a HEADER with the token of the memory. A node writes it once, and never syncs
+it. A new process of any release first clears these bytes. So a record counts only while its header is in the file, and
+while that file is at its path, because a new process can clear no other file.
 
-A record counts only while its file is at its path, because a new process of the node can clear no other file.
+Python has no memory fences, so a reader may see a mixture of two records. The checksum reveals that, and the reader
+then asks the node instead. Both sides pass through system calls that order their accesses, also on ARM: the node sends
+its acknowledgement after it has written the record, and a reader copies the record between its two checks of the file.
+
+The checksum also covers the token and the identity of the clock. So a record is void with the header of another run,
+and in a process whose clock has another origin.
 """
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import mmap
 import os
@@ -21,21 +27,30 @@ from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
-from geraft.common.platform import clock_identity, monotonic
-from geraft.files import open_file
+from geraft.common.platform import clock_identity, monotonic, short_path
+from geraft.files import close_now, open_file
 from geraft.threads.signal_handlers import raise_interrupt
 
-FIELDS = Struct("<dQQQ")
+FORMAT = 2
+TOKEN_BYTES = 16
+HEADER = Struct(f"<8xIQ{TOKEN_BYTES}s")
+"""The format, the inode of the file, and the token. With the inode, a header is void in a copy of the file.
+
+Format 1 of release 0.5.0 has its record in the same 36 bytes. Its readers take the leading zeros for an expired lease.
+"""
+FIELDS = Struct("<dQQQQ")
 CHECKSUM = Struct("<I")
 RECORD_BYTES = FIELDS.size + CHECKSUM.size
 COUNTER = Struct("<Q")
 COUNTER_AT = 64
 """Position of the number of reads that processes have made under the lease. They add to it without a lock, so it may
 miss some reads."""
-FILE_BYTES = 128
-FORMAT = b"geraft lease 1"
+MEMORY_BYTES = 128
+DESCRIPTOR = Struct("i")
+SOCKET_SUFFIX = ".sock"
+"""Added to the path of the lease file to name its socket."""
 REOPEN_SECONDS = 0.1
-"""Interval at which a reader without a valid lease checks whether the file has been created or replaced."""
+"""Interval at which a reader without a valid lease checks whether it must request the memory again."""
 
 
 class LeaseRecord(NamedTuple):
@@ -45,75 +60,135 @@ class LeaseRecord(NamedTuple):
     run: a random number that the node draws at each start. Indexes of different runs may belong to different logs.
     database_index: no later entry that may be committed changes a database.
     commit_index: the last entry that the node knows to be committed.
+    read_index: no later entry is committed. On a follower it may be above commit_index.
     """
 
     until_seconds: float
     run: int
     database_index: int
     commit_index: int
+    read_index: int
 
 
-class LeaseFile:
-    """An open lease file. It is closed once nothing refers to it, so no thread closes it under another.
+class LeaseMemory:
+    """A mapping of the lease memory. It is closed once nothing refers to it, so no thread closes it under another.
 
-    create: whether to create the file, and to clear its record. Only the node's process may pass True.
+    descriptor: the shared memory. The caller closes it.
+    token: the random bytes that identify the memory.
 
     Raises OSError.
     """
 
-    def __init__(self, path: str, *, create: bool = False) -> None:
-        self._path = path
-        self._descriptor = descriptor = open_file(path, os.O_RDWR | (os.O_CREAT if create else 0))
-        weakref.finalize(self, os.close, descriptor).atexit = False
-        if create:
-            os.pwrite(descriptor, bytes(FILE_BYTES), 0)  # in place, as other processes may have the file open
-        found = os.fstat(descriptor)
-        if found.st_size < FILE_BYTES:
-            raise OSError(f"{path} is incomplete")
-        self._inode = found.st_ino
+    def __init__(self, descriptor: int, token: bytes) -> None:
         clock = clock_identity()
-        self._is_usable = bool(clock)
-        self._seed = crc32(b"%s %d %s" % (FORMAT, found.st_ino, clock))
-        self._mapping = mmap.mmap(descriptor, FILE_BYTES)
+        if not clock:
+            raise OSError("this system has no id of its boot")
+        self._seed = crc32(token + clock)
+        self._mapping = mmap.mmap(descriptor, MEMORY_BYTES)
 
     def write(self, record: LeaseRecord | None) -> None:
         """Replace the record; None stands for no lease. Only one thread of the node may call this."""
-        fields = FIELDS.pack(*record or (0.0, 0, 0, 0))
-        if self._has_page():
-            self._mapping[:RECORD_BYTES] = fields + CHECKSUM.pack(crc32(fields, self._seed))
-
-    def _has_page(self) -> bool:
-        """Return whether the mapping may be used. If the file has been emptied, that would end the process (SIGBUS)."""
-        return self._mapping.size() > 0
-
-    def is_at_path(self) -> bool:
-        """Return False if another file has replaced this one. Raises OSError if there is none."""
-        return os.stat(self._path).st_ino == self._inode
+        fields = FIELDS.pack(*record or (0.0, 0, 0, 0, 0))
+        self._mapping[:RECORD_BYTES] = fields + CHECKSUM.pack(crc32(fields, self._seed))
 
     def read(self) -> LeaseRecord | None:
-        """Return the record if its lease is valid now. Raises OSError."""
-        data = os.pread(self._descriptor, RECORD_BYTES, 0)
+        """Return the record if it is whole, and if its lease has not expired."""
+        data = self._mapping[:RECORD_BYTES]
         fields = data[: FIELDS.size]
-        if not self._is_usable or data[FIELDS.size :] != CHECKSUM.pack(crc32(fields, self._seed)):
+        if data[FIELDS.size :] != CHECKSUM.pack(crc32(fields, self._seed)):
             return None
         record = LeaseRecord._make(FIELDS.unpack(fields))
-        return record if monotonic() < record.until_seconds and self.is_at_path() else None
+        return record if monotonic() < record.until_seconds else None
 
     @property
     def read_count(self) -> int:
-        """The number of reads that processes have counted since the node opened the file."""
-        return int.from_bytes(os.pread(self._descriptor, COUNTER.size, COUNTER_AT), "little")  # 0 if it was emptied
+        """The number of reads that processes have counted in this run of the node."""
+        count: int = COUNTER.unpack_from(self._mapping, COUNTER_AT)[0]
+        return count
 
     def count_read(self) -> None:
-        """Call this only just after `read` has returned a record, which shows that the file is not empty."""
-        (count,) = COUNTER.unpack_from(self._mapping, COUNTER_AT)
-        self._mapping[COUNTER_AT : COUNTER_AT + COUNTER.size] = COUNTER.pack((count + 1) % 2**64)
+        self._mapping[COUNTER_AT : COUNTER_AT + COUNTER.size] = COUNTER.pack((self.read_count + 1) % 2**64)
+
+
+class MemoryRequest:
+    """A connection on which the node sends its lease memory. It never blocks, and is closed once nothing refers to it.
+
+    Raises OSError.
+    """
+
+    def __init__(self, socket_path: str, token: bytes) -> None:
+        self._token = token
+        self._socket = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
+        weakref.finalize(self, self._socket.close)
+        self._socket.setblocking(False)
+        path = os.path.abspath(socket_path)
+        directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            with short_path(path, directory) as short:
+                self._socket.connect(short)
+        finally:
+            close_now(directory)
+
+    def receive(self) -> LeaseMemory | None:
+        """Return the memory; None if it has not arrived, or if another thread or a forked process has taken it."""
+        flags = getattr(_socket, "MSG_CMSG_CLOEXEC", 0)
+        try:
+            _, attached, _, _ = self._socket.recvmsg(1, _socket.CMSG_LEN(DESCRIPTOR.size), flags)
+        except (BlockingIOError, ConnectionError):
+            return None
+        if not attached:
+            return None
+        (descriptor,) = DESCRIPTOR.unpack(attached[0][2])
+        try:
+            return LeaseMemory(descriptor, self._token)
+        finally:
+            close_now(descriptor)
+
+
+class LeaseFile:
+    """A reader's open lease file, for one run of the node. It is closed once nothing refers to it.
+
+    memory: the memory that the file names; None until `read` has received it.
+
+    Raises OSError, also if the file has no header or if its node has ended.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._descriptor = descriptor = open_file(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, descriptor).atexit = False
+        self._inode = os.fstat(descriptor).st_ino
+        self._header = os.pread(descriptor, HEADER.size, 0)
+        token = self._header[-TOKEN_BYTES:]
+        if self._header != HEADER.pack(FORMAT, self._inode, token):
+            raise OSError(f"{path} names no lease memory")
+        self.memory: LeaseMemory | None = None
+        self._request: MemoryRequest | None = MemoryRequest(path + SOCKET_SUFFIX, token)
+
+    def read(self) -> LeaseRecord | None:
+        """Return the record if its lease is valid now. Raises OSError."""
+        if (request := self._request) is not None and (received := request.receive()) is not None:
+            self.memory, self._request = received, None
+        if self.memory is None or not self._has_header():
+            return None
+        record = self.memory.read()
+        return record if record is not None and self._is_at_path() else None
+
+    def is_usable(self) -> bool:
+        """Return whether the memory has arrived, and the file at the path still names it. Raises OSError."""
+        return self.memory is not None and self._has_header() and self._is_at_path()
+
+    def _has_header(self) -> bool:
+        return os.pread(self._descriptor, HEADER.size, 0) == self._header
+
+    def _is_at_path(self) -> bool:
+        return os.stat(self._path).st_ino == self._inode
 
 
 class LeaseFileReader:
-    """Reads the lease file of a node, which may not exist yet. Safe in any thread, and after a fork.
+    """Reads the lease of a node, which may not run yet, across its restarts. Safe in any thread, and after a fork.
 
-    path: the path of the file; "" if the store has none.
+    path: the path of the lease file; "" if the store has none.
     """
 
     def __init__(self, path: str) -> None:
@@ -122,15 +197,17 @@ class LeaseFileReader:
         self._reopen_at_seconds = 0.0
 
     def read(self) -> LeaseRecord | None:
-        """Return the node's lease; None if it has none now, or if the file can't be used. Never waits for the node."""
+        """Return the node's lease; None if it has none now, or if its memory is not available.
+
+        Never waits for the node, so the first call for each run of the node only requests the memory.
+        """
         try:
             file = self._file
             record = file.read() if file is not None else None
             if record is None and self._path and monotonic() >= self._reopen_at_seconds:
                 self._reopen_at_seconds = monotonic() + REOPEN_SECONDS
-                if file is None or not file.is_at_path():
-                    file = self._file = LeaseFile(self._path)
-                    record = file.read()
+                if file is None or not file.is_usable():
+                    self._file = LeaseFile(self._path)
         except OSError as error:
             raise_interrupt(error)
             return None
@@ -138,15 +215,31 @@ class LeaseFileReader:
 
     def count_read(self) -> None:
         """Count a read under the lease that `read` has returned. The node keeps its lease while the count rises."""
-        if self._file is not None:
-            self._file.count_read()
+        file = self._file
+        if file is not None and file.memory is not None:
+            file.memory.count_read()
+
+
+def write_lease_file(path: str, token: bytes) -> None:
+    """Name the node's memory in the file, and create the file if needed. Raises OSError."""
+    descriptor = open_file(path, os.O_WRONLY | os.O_CREAT)  # never truncated, as workers of 0.5.0 may have mapped it
+    try:
+        os.pwrite(descriptor, HEADER.pack(FORMAT, os.fstat(descriptor).st_ino, token), 0)
+    finally:
+        os.close(descriptor)
+
+
+def remove_lease_socket(path: str) -> None:
+    """Delete the socket of the lease file at this path, if that is possible."""
+    with contextlib.suppress(OSError):
+        os.unlink(path + SOCKET_SUFFIX)
 
 
 def clear_lease_file(path: str) -> None:
-    """End the lease in the file, if there is a file. Raises OSError."""
+    """End the lease that the file names, if there is a file. Raises OSError."""
     with contextlib.suppress(FileNotFoundError):
         descriptor = open_file(path, os.O_WRONLY)
         try:
-            os.pwrite(descriptor, bytes(RECORD_BYTES), 0)
+            os.pwrite(descriptor, bytes(HEADER.size), 0)
         finally:
             os.close(descriptor)

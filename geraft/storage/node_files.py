@@ -10,7 +10,7 @@ from geraft.storage.base import LOG_NAMES
 
 STORE_SUFFIXES = (".lock", ".identity", ".joining", ".learner", "-wal", "-shm")
 """Suffixes that are added to the path of a log to name the other files of its store."""
-TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".clock", ".processes")
+TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".lease.sock", ".clock", ".processes")
 """Suffixes of further files beside a log, which hold none of its data."""
 
 SUFFIXES = "|".join(map(re.escape, STORE_SUFFIXES + TRANSIENT_SUFFIXES))

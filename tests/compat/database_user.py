@@ -29,6 +29,7 @@ class DatabaseUser:
         self._start_error = ""
         self._stack = ExitStack()
         self._connections: dict[tuple[str, str, str], Any] = {}
+        self._lease_readers: dict[str, Any] = {}
 
     def open(self, directory: Path, settings: dict[str, Any], **options: Any) -> None:
         """Open the directory of a node. settings: the arguments of Config. options: those of geraft.open."""
@@ -66,6 +67,19 @@ class DatabaseUser:
             return self._connections[key].execute(sql).fetchall()
         except sqlite3.Error as error:
             return f"{type(error).__name__}: {error}"
+
+    def has_lease(self, path: str) -> bool:
+        """Return whether the lease file shows this process a lease. This method needs 0.5.0 or later."""
+        from geraft.storage.lease_file import LeaseFileReader
+
+        return self._lease_readers.setdefault(path, LeaseFileReader(path)).read() is not None
+
+    def prolong_leases(self) -> None:
+        """Make read leases last an hour, and outlive their node as after kill -9. This method needs 0.5.0 or later."""
+        from unittest.mock import patch
+
+        self._stack.enter_context(patch("geraft.core.read_leases.WAIT_SECONDS", 3600.0))
+        self._stack.enter_context(patch("geraft.runtime.reads.lease_publisher.LeasePublisher.withdraw"))
 
     def take_snapshot(self) -> int:
         return int(self.store.node.take_snapshot())

@@ -7,7 +7,6 @@ import math
 import pickle
 import shutil
 import sqlite3
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -29,7 +28,6 @@ from geraft.pages.files.names import FileKind, find_files
 from geraft.pages.snapshots.references import open_stored_snapshot, split_reference
 from geraft.pages.snapshots.stream import decode_snapshot
 from geraft.simple import FileRepository
-from geraft.storage.lease_file import LeaseFile
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # nodes of two releases are started
@@ -372,25 +370,38 @@ def test_files_that_a_present_node_has_yet_to_replace_cause_no_error(site: Site,
 
 
 @pytest.mark.parametrize(("of_node", "of_worker"), [(PRESENT, "0.5.0"), ("0.5.0", PRESENT)])
-def test_0_5_0_and_this_release_share_page_files_and_the_lease_file(of_node: str, of_worker: str, site: Site) -> None:
+def test_0_5_0_and_this_release_share_page_files(of_node: str, of_worker: str, site: Site) -> None:
     site.members = {"n1": site.members["n1"]}
     site.start(of_node, "n1")
     node, worker = site.nodes["n1"], site.attach(of_worker)
     assert node.execute("CREATE TABLE t AS SELECT 'old' AS v") == []
     assert worker.execute("UPDATE t SET v = 'new' WHERE v = 'old'") == []
     assert node.execute(SELECT) == [("new",)]
+    assert worker.execute(SELECT, consistency="lease") == [("new",)]
 
-    def reads_through_the_lease_file() -> bool:
-        """The worker counts such a read in the file."""
-        before = counted_reads()
-        assert worker.execute(SELECT, consistency="lease") == [("new",)]
-        return counted_reads() > before
 
-    def counted_reads() -> int:
-        try:
-            return LeaseFile(str(site.directory / "n1" / "log.db.lease")).read_count
-        except OSError:  # the node creates the file after the first lease read
-            return 0
+@pytest.mark.linux  # elsewhere a worker asks its node for each query
+@pytest.mark.parametrize(("first", "second"), [(PRESENT, "0.5.0"), ("0.5.0", PRESENT)])
+def test_rule_33_node_ends_the_lease_that_another_release_has_left(first: str, second: str, site: Site) -> None:
+    site.members = {"n1": site.members["n1"]}
+    site.settings["feature_level_max"] = 5
+    path = str(site.directory / "n1" / "log.db.lease")
 
-    if sys.platform == "linux":  # elsewhere a worker asks its node for each query
-        wait_until("the worker uses the lease of the node", reads_through_the_lease_file, 60)
+    def reads_with_lease(user: Any, value: str) -> bool:
+        assert user.execute(SELECT, consistency="lease") == [(value,)]
+        return user.has_lease(path)
+
+    node = site.user(first)
+    node.prolong_leases()
+    node.open(site.directory / "n1", site.settings, members=site.members, role="own")
+    assert node.execute("CREATE TABLE t AS SELECT 'old' AS v") == []
+    worker = site.attach(first)
+    wait_until("the worker has the lease", lambda: reads_with_lease(worker, "old"), 60)
+    node.close()
+    assert worker.has_lease(path)
+    site.start(second, "n1")
+    node = site.nodes["n1"]
+    assert node.execute("UPDATE t SET v = 'new'") == []
+    assert not worker.has_lease(path)
+    wait_until("the next node shows its lease", lambda: reads_with_lease(node, "new"), 60)
+    assert not reads_with_lease(worker, "new")

@@ -25,7 +25,7 @@ from geraft.pages.files.names import FileKind, data_path, find_files
 from geraft.pages.files.roots import Root, RootRecord
 from geraft.pages.snapshots.references import split_reference
 from geraft.storage import StoredState
-from geraft.storage.lease_file import LeaseFile, LeaseRecord
+from geraft.storage.lease_file import LeaseFile
 from geraft.testing.fork_server import run_script
 
 STORES = Path(__file__).parent / "stores"
@@ -201,21 +201,14 @@ def test_stored_voter_has_read_leases_in_its_log_and_its_snapshot(voter: Path) -
     assert [snapshot.configuration.has_read_leases for snapshot in state.snapshots] == [False, True]
 
 
-def test_stored_lease_file_has_a_lease_that_is_void_in_a_copy(voter: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stored_lease_file_of_format_1_is_no_lease(voter: Path) -> None:
     path = voter / "log.db.lease"
     content = path.read_bytes()
-    lease = LeaseRecord(*struct.unpack_from("<dQQQ", content))  # format 1
-    assert len(content) == 128 and lease.until_seconds > 0
-    assert (
-        newest_root(voter, "default").head.entry_index <= lease.database_index <= stored_state(voter).last_entry.index
-    )
-    monkeypatch.setattr("geraft.storage.lease_file.monotonic", lambda: 0.0)  # so the lease has not ended
-    monkeypatch.setattr("geraft.storage.lease_file.clock_identity", lambda: b"a boot")  # macOS has none
-    file = LeaseFile(str(path))
-    assert file.read() is None
-    file.write(lease)
-    assert file.read() == lease
-    assert path.read_bytes()[:32] == content[:32]  # only the checksum differs
+    until_seconds, _, database_index, _ = struct.unpack_from("<dQQQ", content)
+    assert len(content) == 128 and until_seconds > 0
+    assert newest_root(voter, "default").head.entry_index <= database_index <= stored_state(voter).last_entry.index
+    with pytest.raises(OSError, match="names no lease memory"):
+        LeaseFile(str(path))
 
 
 OPEN = """

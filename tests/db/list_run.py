@@ -34,7 +34,7 @@ from list_worker import LEASE_MODES
 import geraft
 import geraft.db
 from geraft.errors import GeraftError
-from geraft.storage.lease_file import LeaseFile, LeaseFileReader
+from geraft.storage.lease_file import LeaseFileReader
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.fork_server import MODULES, start_forked
@@ -222,7 +222,7 @@ class Run:
         if self._has_leases:
             self._wait_for_more("local reads of followers", LOCAL_READS_BETWEEN_FAULTS)
             files = [LeaseFileReader(self._lease_path(id)) for id in self._members]
-            self._wait_until("all nodes hold read leases", lambda: all(file.read() for file in files))
+            self._wait_until("all nodes hold read leases", lambda: None not in [file.read() for file in files])
 
     def _lease_path(self, id: str) -> str:
         return str(self._directory / id / "log.db.lease")
@@ -288,14 +288,16 @@ class Run:
 
     def _orphan_reader(self, id: str, seconds: float) -> None:
         """Leave the reader of this machine without a node, and count its reads under the lease of the dead node."""
+        reader = LeaseFileReader(self._lease_path(id))
+        self._wait_until("the node has sent its lease memory", reader.read)
+        memory = reader._file.memory
         killed = [one for one in self._workers if one.node == id and not one.settings.is_reader]
         for one in killed:
             one.process.kill()  # all at once, so that none takes the node over
         self._kill(*killed)
-        file = LeaseFile(self._lease_path(id))
-        before = file.read_count
+        before = memory.read_count
         time.sleep(seconds)  # the duration of the fault
-        self._counts["local reads of dead nodes"] += file.read_count - before
+        self._counts["local reads of dead nodes"] += memory.read_count - before
         self._replace(killed)
 
     def _compact_logs_without(self, id: str) -> None:

@@ -30,13 +30,12 @@ from geraft.db.adapter.cursor import BATCH_ROWS
 from geraft.pages.commands import MARK, Kind
 from geraft.pages.files.store import PageStore
 from geraft.recovery import recover
-from geraft.runtime.reads import lease_publisher
+from geraft.runtime.reads import lease_publisher, lease_server
 from geraft.storage.base import LOG_NAMES
 from geraft.storage.lease_file import LeaseFile, LeaseFileReader
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.fork_server import run_program
-from geraft.testing.idle import wait_until_idle
 from geraft.testing.links import Links
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -255,10 +254,11 @@ def test_clean_stop_makes_no_write_wait_for_the_lease(
     leader = nodes["n1"].node.raft_node._runtime.parts.raft.leadership
     last_round = leader.round
     wait_until("all grants are answered", lambda: all(one.acked_round > last_round for one in leader.progress.values()))
-    assert LeaseFileReader(str(workers[stopped].lease_path)).read() is not None
+    reader = LeaseFileReader(str(workers[stopped].lease_path))
+    wait_until("the node shows its lease", reader.read)
     nodes.stop(stopped)
     stack.callback(nodes.start, stopped)
-    assert LeaseFileReader(str(workers[stopped].lease_path)).read() is None
+    assert reader.read() is None
     nodes["n2"].cache("pages").set("key", stopped)
 
 
@@ -376,11 +376,11 @@ def single(stack: ExitStack, tmp_path: Path) -> OpenedNodes:
 
 @contextmanager
 def killed(nodes: OpenedNodes, worker: Worker) -> Iterator[None]:
-    """Stop the node for the block. Its last lease stays in the file, as it does after kill -9."""
+    """Stop the node for the block. Its last lease stays in its memory, as it does after kill -9."""
     file = LeaseFile(str(worker.lease_path))
     record = wait_until("the node has a lease", file.read)
     nodes.stop("n1")
-    file.write(record)
+    file.memory.write(record)
     yield
     nodes.start("n1")
 
@@ -418,6 +418,27 @@ def test_rule_33_new_process_that_keeps_the_lease_causes_a_stale_read(
     assert read_after_commit(single, worker) == OLD
 
 
+def test_rule_33_reads_and_commits_neither_map_nor_change_the_lease_file(stack: ExitStack, single: OpenedNodes) -> None:
+    """A store into a mapped file raises SIGBUS on a full btrfs, and any write blocks on a frozen volume."""
+    worker = Worker(stack, single, "n1")
+    before = worker.lease_path.read_bytes(), worker.lease_path.stat().st_mtime_ns
+    assert read_after_commit(single, worker) == NEW
+    worker.wait_until_local(NEW)
+    assert (worker.lease_path.read_bytes(), worker.lease_path.stat().st_mtime_ns) == before
+    assert str(worker.lease_path) not in Path("/proc/self/maps").read_text()
+    single.stop("n1")
+    assert list(worker.lease_path.parent.glob("*.sock")) == []
+
+
+def test_rule_33_read_index_of_the_record_covers_a_write_to_a_cache(stack: ExitStack, single: OpenedNodes) -> None:
+    reader = LeaseFileReader(str(Worker(stack, single, "n1").lease_path))
+    before = wait_until("the node shows its lease", reader.read)
+    single["n1"].cache("pages").set("key", NEW)
+    after = wait_until("the record is whole", reader.read)
+    assert after.read_index > before.read_index
+    assert after.database_index == before.database_index
+
+
 def replace_by_copy(path: Path) -> None:
     Path(shutil.copy(path, path.with_name("copy"))).replace(path)
 
@@ -435,9 +456,7 @@ def test_rule_33_worker_asks_its_node_after_damage_to_the_lease_file(
         damage(worker.lease_path)
     assert read_after_commit(single, worker) == NEW
     worker.wait_until_local(NEW)
-    # Now under the running node, between two turns of its loop: a file that is emptied within a write raises SIGBUS.
-    single["n1"].node.raft_node._runtime.parts.inbox.put(partial(damage, worker.lease_path))
-    wait_until_idle(single["n1"])
+    damage(worker.lease_path)  # now under the running node
     assert read_after_commit(single, worker, 3) == 3
     assert worker.read() == (3, True)
 
@@ -445,14 +464,14 @@ def test_rule_33_worker_asks_its_node_after_damage_to_the_lease_file(
 def test_rule_33_new_process_waits_for_a_lease_that_it_cannot_clear(
     stack: ExitStack, single: OpenedNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(path: str, **_: Any) -> None:  # permissions would not stop root
+    def refuse(path: str, *_: Any) -> None:  # permissions would not stop root
         raise PermissionError(path)
 
     monkeypatch.setattr(read_leases, "WAIT_SECONDS", 1.5)  # longer than a restart and a commit
     worker = Worker(stack, single, "n1")
     with killed(single, worker):
         monkeypatch.setattr(lease_publisher, "clear_lease_file", refuse)
-        monkeypatch.setattr(lease_publisher, "LeaseFile", refuse)
+        monkeypatch.setattr(lease_server, "write_lease_file", refuse)
     assert read_after_commit(single, worker) == NEW
     wait_until("the node has a lease", lambda: single.status().has_read_lease)
     assert worker.read() == (NEW, True)

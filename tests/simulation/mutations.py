@@ -271,9 +271,16 @@ MUTATIONS = (
     ),
     Mutation(
         33,
+        "the lease record has the commit index as its read index",
+        "runtime/reads/lease_publisher.py",
+        "raft.commit_index, view.read_index)",
+        "raft.commit_index, raft.commit_index)",
+    ),
+    Mutation(
+        33,
         "a dropped read lease stays in the lease file",
         "runtime/reads/lease_publisher.py",
-        "            self._file.write(None)\n",
+        "            self._memory.write(None)\n",
         "",
     ),
     Mutation(

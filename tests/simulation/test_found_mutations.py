@@ -176,6 +176,7 @@ FOUND_AMONG_READ_LEASES = {
     "a queued read under a read lease does not wait for the app": 300,
     "a queued read uses a read lease that has ended": 300,
     "the lease file misses an entry that changes a database": 300,
+    "the lease record has the commit index as its read index": 120,
     # 4: the end of a lease
     "a read lease outlives its term": 300,
     "a returned read lease stays in use": 300,

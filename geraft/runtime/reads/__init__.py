@@ -6,6 +6,7 @@ leader_questions  a follower asks its leader for the read index
 follower_reads    linearizable reads on followers
 lease_reads       reads under the node's read lease
 lease_publisher   shows that lease to other threads and processes
+lease_server      passes the shared memory with that lease to other processes
 topic_waits       calls that wait on the leader until an entry notifies one of their topics
 feeds             entries for the consumers of feeds
 feed_retention    how much of the log is kept for feeds

@@ -8,10 +8,13 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from geraft.common.logs import Logger
+from geraft.common.platform import clock_identity
 from geraft.core import read_leases
 from geraft.core.entries import INDEX_MAX
 from geraft.core.raft import Raft
-from geraft.storage.lease_file import LeaseFile, LeaseRecord, clear_lease_file
+from geraft.errors import NodeStopped
+from geraft.runtime.reads.lease_server import LeaseServer
+from geraft.storage.lease_file import LeaseMemory, LeaseRecord, clear_lease_file, remove_lease_socket
 from geraft.threads.waiters import Waiter
 
 log = Logger(__name__)
@@ -32,7 +35,7 @@ NO_LEASE = ReadLeaseView(-math.inf, 0)
 
 
 class LeasePublisher:
-    """Keeps `view` and the lease file up to date. Use it on the hub, unless a method states otherwise.
+    """Keeps `view` and the lease memory up to date. Use it on the hub, unless a method states otherwise.
 
     path: the path of the lease file; "" if the store has none.
     may_change_databases: a function that returns whether the command of an entry may change a database.
@@ -45,21 +48,29 @@ class LeasePublisher:
         self._label = label
         self.view = NO_LEASE
         """It is replaced as a whole, so any thread may read it."""
-        self._file: LeaseFile | None = None
+        self._server: LeaseServer | None = None
+        self._memory: LeaseMemory | None = None
         self._written: LeaseRecord | None = None
         self._run = int.from_bytes(os.urandom(8))
 
-    def open_file(self) -> None:
-        """Create the lease file. This writes to the disk, so it must not run on the hub."""
+    def start_sharing(self) -> None:
+        """Offer the lease to other processes, if they can compare its clock with theirs. Call this off the hub."""
         try:
-            self._file = LeaseFile(self._path, create=True) if self._path else None
-        except OSError as error:
+            if self._path and clock_identity():
+                self._server = LeaseServer(self._path, self._label)
+                self._memory = self._server.memory
+        except (OSError, NodeStopped) as error:
             log.warning("%s: other processes must send each lease read to this node: %s", self._label, error)
+
+    def stop_sharing(self, timeout_seconds: float) -> None:
+        """Offer the lease to no further process. This blocks, so call it off the hub."""
+        if self._server is not None:
+            self._server.stop(timeout_seconds)
 
     @property
     def file_read_count(self) -> int:
-        """The number of reads that have used the lease file. Any thread."""
-        return self._file.read_count if self._file is not None else 0
+        """The number of reads that have used the lease memory. Any thread."""
+        return self._memory.read_count if self._memory is not None else 0
 
     def publish(self) -> None:
         """Show the lease after a step of the core.
@@ -72,18 +83,19 @@ class LeasePublisher:
             self.withdraw()
             return
         view = ReadLeaseView(until_seconds, read_leases.read_index(raft))
-        if self._file is not None:
-            record = LeaseRecord(until_seconds, self._run, self._database_index(view.read_index), raft.commit_index)
+        if self._memory is not None:
+            database_index = self._database_index(view.read_index)
+            record = LeaseRecord(until_seconds, self._run, database_index, raft.commit_index, view.read_index)
             if record != self._written:
-                self._file.write(record)
+                self._memory.write(record)
                 self._written = record
         self.view = view
 
     def withdraw(self) -> None:
         """Show that the node has no lease."""
         self.view = NO_LEASE
-        if self._file is not None and self._written is not None:
-            self._file.write(None)
+        if self._memory is not None and self._written is not None:
+            self._memory.write(None)
             self._written = None
 
     def _database_index(self, read_index: int) -> int:
@@ -108,12 +120,13 @@ class LeasePublisher:
 
 
 def end_earlier_lease(path: str) -> None:
-    """End the lease that an earlier process of this node has left in the lease file. May block.
+    """End the lease that an earlier process of this node has left to its workers. May block.
 
     Call this before the node sends a message or changes a file of its app, as the readers of that lease may still run.
     """
     try:
         if path:
+            remove_lease_socket(path)
             clear_lease_file(path)
     except OSError:
         Waiter().wait(read_leases.WAIT_SECONDS)

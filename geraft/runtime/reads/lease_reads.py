@@ -78,5 +78,5 @@ class LeaseReads:
     def _want_lease(self) -> None:
         if self._driver.before_effects is None:  # a node without lease reads does no work for them
             self._driver.before_effects = self.publisher.publish
-            self._run_off_hub(self.publisher.open_file)
+            self._run_off_hub(self.publisher.start_sharing)
         self._driver.step(ReadLeaseWanted())

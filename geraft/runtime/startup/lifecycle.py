@@ -10,7 +10,7 @@ A node ends in this order, whether it is stopped or fails:
 4. After those answers have been sent, the transport stops. Then the signal node_stopped is sent.
 5. The threads that work for the app end after their queued work: applier, snapshots, reads, log reads, signals. Calls
    that wait for a hanging app get an error. On a regular stop, the applier first makes a snapshot if a user's class
-   has applied entries.
+   has applied entries. Then the lease server ends.
 6. The log writer ends last, because the other threads may still write, and closes the store.
 7. The node releases its hub.
 
@@ -483,6 +483,8 @@ class Lifecycle:
                 log.error("node %s: %s", self._label, message)
                 if name == "applier":
                     parts.applier.drop_queue()
+        if hasattr(parts, "lease_reads"):
+            parts.lease_reads.publisher.stop_sharing(left(0.3))
         parts.log_writer.end_soon(last=parts.store_opener.close)
         if not parts.log_writer.wait_until_ended(left(0.8)):
             log.error("node %s: the log store hangs; its thread is abandoned", self._label)

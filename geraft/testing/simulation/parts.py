@@ -255,8 +255,8 @@ class CheckedPublisher(LeasePublisher):
         self._leases = leases
         self._may_change_databases = may_change_database
 
-    def open_file(self) -> None:
-        self._file = self._simulated_file
+    def start_sharing(self) -> None:
+        self._memory = self._simulated_file
 
     def publish(self) -> None:
         super().publish()

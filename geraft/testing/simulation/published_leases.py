@@ -11,7 +11,7 @@ from collections.abc import Callable
 from geraft.core.events import Propose
 from geraft.core.invariants import InvariantBroken
 from geraft.runtime.reads.lease_publisher import NO_LEASE, ReadLeaseView
-from geraft.storage.lease_file import LeaseFile, LeaseRecord
+from geraft.storage.lease_file import LeaseMemory, LeaseRecord
 
 DATABASE_KEY = b"a"
 """The register that stands for a database. The lease file names the last entry that may change it."""
@@ -21,8 +21,8 @@ def may_change_database(command: bytes) -> bool:
     return b"set %s " % DATABASE_KEY in command or b"cas %s " % DATABASE_KEY in command
 
 
-class SimulatedLeaseFile(LeaseFile):
-    """The lease file of one store, in memory. It outlives the node's process, as the workers of a machine do.
+class SimulatedLeaseFile(LeaseMemory):
+    """The record that the lease file of one store names. It outlives the node's process, as the workers do.
 
     clock: the clock of the store's machine.
     view: the lease that the threads of the node's process see. It ends with that process.
@@ -98,4 +98,9 @@ class PublishedLeases:
             raise InvariantBroken(
                 f"the lease file of {file.store_id} allows reads at entry {record.database_index} for another"
                 f" {record.until_seconds - file.clock():.3f} s, but entry {self._database_index} is committed"
+            )
+        if record is not None and record.read_index < self._commit_index:
+            raise InvariantBroken(
+                f"the lease file of {file.store_id} has the read index {record.read_index} for another"
+                f" {record.until_seconds - file.clock():.3f} s, but entry {self._commit_index} is committed"
             )
