@@ -12,14 +12,14 @@ from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_expone
 
 from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError
-from geraft.storage.file_systems import BUCKET_PROTOCOLS, file_system_at, is_local_file_system
+from geraft.storage.file_systems import BUCKET_PROTOCOLS, file_system_at, is_local_file_system, protocols_of
 
 T = TypeVar("T")
 
 CONNECTIONS_MAX = 4
 """SSH servers often admit no more than ten connections at a time."""
 ANSWER_SECONDS = 30.0
-"""Time limit for each answer of an SFTP server."""
+"""Time limit for each answer of an SFTP server, and for connecting to an HTTP server."""
 REFUSALS = (FileNotFoundError, NotADirectoryError, PermissionError, GeraftError)
 """Errors that another connection would not prevent."""
 
@@ -88,6 +88,7 @@ class Connections:
         files, root = file_system_at(self._url, skip_instance_cache=not is_bucket)
         self._root = root.rstrip("/")
         self._was_reached = True
+        _allow_slow_line(files)
         if is_bucket or is_local_file_system(files):
             self._shared = files
         elif is_sftp(files):
@@ -95,6 +96,23 @@ class Connections:
             # Otherwise the end of each write of 32 KiB waits 40 ms for a delayed acknowledgement.
             files.client.get_transport().sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return files
+
+
+def _allow_slow_line(files: Any) -> None:
+    """Replace the default time limits that a slow but steady transfer exceeds. The user's settings of fsspec prevail.
+
+    Call this before the first request. FTP and SFTP need no change, as their limits apply to at most 64 KiB.
+    """
+    seconds = time_limits.call_bucket_silence_seconds
+    if (wrapped := getattr(files, "fs", None)) is not None:
+        _allow_slow_line(wrapped)
+    elif "s3" in protocols_of(files):
+        files.read_timeout = seconds
+    elif type(files).__module__ == "fsspec.implementations.http":
+        from aiohttp import ClientTimeout
+
+        only_silence = ClientTimeout(total=None, sock_connect=ANSWER_SECONDS, sock_read=seconds)
+        files.client_kwargs = {"timeout": only_silence} | files.client_kwargs
 
 
 def is_sftp(files: Any) -> bool:

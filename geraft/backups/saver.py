@@ -10,8 +10,9 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from threading import Event, Thread
 
 from geraft.backups.claim import Claim
@@ -56,7 +57,7 @@ RUN_BYTES = 4096 * SEGMENTS_PER_RUN
 """A restore takes its time for each segment, however small. So a full backup is also due after FULL_AFTER_RUNS runs,
 and at least one run for each RUN_BYTES of the last one. That is about the least space which a run takes on a disk."""
 FULL_SECONDS = 6 * 3600.0
-"""Time limit of a full backup."""
+"""Time limit for the snapshot of a full backup. Its upload has none."""
 RETRY_SECONDS_MAX = 300.0
 FULL_RETRY_SECONDS_MAX = 3600.0
 """Longest pauses after an error, and after a failed full backup beside which the segments continue."""
@@ -311,8 +312,10 @@ class Saver:
             self._place.delete_unfinished()
         try:
             made = self._client.backup(timeout_seconds=FULL_SECONDS)
-            pieces = seal(made.pieces, keys_in(self._key_file), SEALED) if self._key_file else made.pieces
-            url = self._place.put(pieces, made.written_at, made.last_index)
+            with closing(made.pieces):
+                plain = chain([next(made.pieces)], made.pieces)  # Only a generator that has started cleans up.
+                pieces = seal(plain, keys_in(self._key_file), SEALED) if self._key_file else plain
+                url = self._place.put(pieces, made.written_at, made.last_index)
         except GeraftError as error:
             self._warn(f"a full backup has failed: {error}")
             self._full_error = f"the last full backup has failed: {error}"

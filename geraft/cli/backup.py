@@ -6,7 +6,7 @@ import os
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import chain
 from pathlib import Path
 
@@ -44,7 +44,7 @@ from geraft.storage.node_files import check_no_node_file
 @click.option(
     "--if-leader", is_flag=True, help="Do nothing unless --node is the leader. Use it for a cron job on each machine."
 )
-@make_timeout_option(600.0, "Time limit for the whole backup.")
+@make_timeout_option(600.0, "Time limit for each answer of the node. The upload has none.")
 @key_option
 @click.option("--force", is_flag=True, help="Replace FILE if it exists, unless it is a file of a node.")
 @click.option(
@@ -148,7 +148,8 @@ def backup(
                     raise
                 click.echo(f"{address} is not the leader: nothing to do")
                 return None
-            click.echo(f"{write(made)}: {_describe(made)}")
+            with closing(made.pieces):
+                click.echo(f"{write(made)}: {_describe(made)}")
         return made
 
     def write_file(made: Backup) -> str:

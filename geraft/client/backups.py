@@ -7,7 +7,7 @@ header contains the length and CRC-32 of the app's data, so the whole file is ve
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -19,7 +19,7 @@ from geraft.errors import NodeStopped, NoLeader, NotLeader, SnapshotFailed, Unre
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.status import ClusterInfo
 from geraft.threads.native import monotonic
-from geraft.threads.waiters import sleep
+from geraft.threads.waiters import Waiter, run_and_answer, sleep
 from geraft.transport.protocol.failures import error_from_rpc
 from geraft.transport.protocol.lazy_grpc import grpc
 
@@ -41,7 +41,7 @@ class Backup(NamedTuple):
     last_index: index of the last entry that the backup includes.
     written_at: log time of that entry.
     pieces: the bytes of the file, as they arrive. The iterator raises SnapshotFailed at the end if the verification
-        fails.
+        fails. The node keeps the snapshot until the iterator ends or is closed.
     """
 
     cluster_id: str
@@ -50,7 +50,7 @@ class Backup(NamedTuple):
     last_index: int
     size_bytes: int
     written_at: datetime
-    pieces: Iterator[bytes]
+    pieces: Generator[bytes, None, None]
 
 
 def keep_connection(backup: Backup, holder: object) -> Backup:
@@ -59,7 +59,7 @@ def keep_connection(backup: Backup, holder: object) -> Backup:
     This prevents the garbage collector from closing the connection before the last piece has arrived.
     """
 
-    def pieces(_: object) -> Iterator[bytes]:
+    def pieces(_: object) -> Generator[bytes, None, None]:
         yield from backup.pieces
 
     return backup._replace(pieces=pieces(holder))
@@ -95,6 +95,7 @@ def request_backup(
 ) -> Backup:
     """Request a backup from a server. Raises the errors of the server, and Unreachable.
 
+    timeout_seconds: the time limit for each message of the server. The caller's pauses between them do not count.
     of_leader: if True, fail unless the server is the leader.
     """
     return gateway.requests.ask_checked(
@@ -112,16 +113,19 @@ def _request_backup(
     channel = gateway.dialer.bulk_channel(address)
 
     def ask(take: Callable[[], Any]) -> Any:
+        """Return take(). After a timeout, closing the channel ends that call."""
+        waiter = Waiter()
+        mode.spawn(run_and_answer, waiter, take, name="geraft backup reader")
         try:
-            return mode.call(take)
+            return waiter.result(
+                timeout_seconds, lambda: Unreachable(f"{address} sent nothing of the backup for {timeout_seconds:g} s")
+            )
         except grpc.RpcError as error:
             raise error_from_rpc(error, address, has_secret=gateway.dialer.has_secret) from None
 
     def begin() -> Any:
         method: Any = channel.get(timeout_seconds).unary_stream("/geraft.Raft/Backup")
-        return method(
-            asked.SerializeToString(), timeout=timeout_seconds, metadata=(*gateway.connections.metadata, *metadata)
-        )
+        return method(asked.SerializeToString(), metadata=(*gateway.connections.metadata, *metadata))
 
     def receive() -> pb.GetSnapshotRep | None:
         """Return the next message; None at the end of the stream, which a node that stops may reach at any point."""
@@ -140,7 +144,7 @@ def _request_backup(
     snapshot = head.snapshot
     sessions_bytes = snapshot.sessions_size_bytes if first.with_sessions else 0
 
-    def pieces() -> Iterator[bytes]:
+    def pieces() -> Generator[bytes, None, None]:
         waiting = b""  # the sessions come before the app's bytes; one piece may contain both
         size_bytes, checksum = 0, 0
         broken = SnapshotFailed(f"{address} sent other bytes than those of its snapshot: try again")

@@ -333,7 +333,8 @@ class Client(ClusterMethods, RightsCalls):
         A backup of the leader includes every write that was answered before this call. Blocks until the first bytes
         arrive.
 
-        timeout_seconds: the time limit for the whole transfer.
+        timeout_seconds: the time limit for the snapshot, and for the arrival of each piece. The whole transfer has no
+            limit. Close `pieces` if you stop reading early.
         only_leader: if True, raise NotLeader unless the server at the address is the leader.
 
         Raises SnapshotFailed, NoLeader and Unreachable.

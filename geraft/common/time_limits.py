@@ -34,6 +34,9 @@ class TimeLimits:
     until its leader has learnt the levels of all members."""
     call_file_server_seconds: float = 15.0
     """For how long an operation on the files of a backup is repeated after their server has gone away."""
+    call_bucket_silence_seconds: float = 150.0
+    """For how long the S3 or HTTP server of a backup may be silent. The wait for the answer to an upload begins while
+    up to 4 MiB are still in the system's send buffer. This time is enough to send them at 32 KiB a second."""
 
     # client: a caller gives up on a silent server, and asks another one or asks again.
 

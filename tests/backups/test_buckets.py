@@ -199,3 +199,12 @@ def test_lasting_error_is_reported_and_backs_off(url: str, bucket: StrictBucket,
     assert time.monotonic() - began_at > 0.5
     bucket.denied.clear()
     wait_until("it works again", lambda: not site.store.node.status().backup_error)
+
+
+def test_upload_outlasts_the_default_time_limit_of_s3fs(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("s3fs.S3FileSystem._cache", {})
+    monkeypatch.setattr("s3fs.S3FileSystem.read_timeout", 1e-9)
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    place = BackupDirectory(url)
+    name = place.put([b"state"], NOW, 1).rpartition("/")[2]
+    assert place.names(NOW) == [name]

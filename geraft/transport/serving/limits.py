@@ -41,6 +41,12 @@ IDLE_SECONDS = 10.0
 """Time without calls after which a caller's stream is ended."""
 UNTAKEN_SECONDS = 30.0
 """Time after which a caller that does not read its answers is disconnected."""
+ABANDONED_BACKUP_SECONDS = 24 * 3600.0
+"""Time without a read after which a backup is ended, so that it does not keep its snapshot on the disk for ever.
+
+A pause is no sign of a dead reader: the reader takes nothing while it uploads a part, however slow its line is. The
+pings of its connection detect a dead reader (grpc_server.PING_SECONDS).
+"""
 SLOWEST_BYTES = 32 * 1024
 """Minimum transfer rate, in bytes per second. A caller that transfers a large message in frames at this rate or faster
 does not count as idle."""
@@ -321,7 +327,7 @@ class ServerLimits:
         self.newcomers = ConcurrencyLimit("streams of unknown peers", NEWCOMERS_MAX)
         self.processes = ConcurrencyLimit("streams of other processes", PROCESSES_MAX)
         self.snapshots = ConcurrencyLimit("snapshot streams", SNAPSHOTS_MAX, patience_seconds=UNTAKEN_SECONDS)
-        self.backups = ConcurrencyLimit("backups", BACKUPS_MAX, patience_seconds=UNTAKEN_SECONDS)
+        self.backups = ConcurrencyLimit("backups", BACKUPS_MAX, patience_seconds=ABANDONED_BACKUP_SECONDS)
         self.feeds = ConcurrencyLimit("feed consumers", FEEDS_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
         self.signals = ConcurrencyLimit("signal receivers", SIGNALS_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
         self.health = ConcurrencyLimit("health checks", HEALTH_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
