@@ -49,7 +49,8 @@ def split_address(address: str, what: str = "an address") -> tuple[str, int]:
     """
 
     def wrong(todo: str) -> ConfigError:
-        return ConfigError(f"{what} must be host:port, not {abridged(address)}: {todo}")
+        shown = "a URL" if re.search(r":.*@|://.*\?", ascii(address)) else abridged(address)  # It may have a password.
+        return ConfigError(f"{what} must be host:port, not {shown}: {todo}")
 
     if not isinstance(address, str):
         raise wrong("pass a string")

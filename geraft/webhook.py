@@ -13,7 +13,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from http.client import HTTPException
+from http.client import HTTPException, InvalidURL
 from types import TracebackType
 from typing import Any, Self
 from urllib.parse import urlsplit
@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import tenacity
 
 from geraft.common.logs import Logger
+from geraft.common.urls import scrubbed, without_secrets
 from geraft.errors import ConfigError, FeedTaken, GeraftError
 from geraft.feeds import Compacted, Feed, FeedItem
 from geraft.names import check_id, printable
@@ -81,8 +82,8 @@ class Webhook:
         new_after: int | None = None,
         context: ssl.SSLContext | None = None,
     ) -> None:
-        if urlsplit(url).scheme not in ("http", "https") or not urlsplit(url).netloc:
-            raise ConfigError(f"url must begin with http:// or https://, not {url!r}")
+        if not _is_http_url(url):
+            raise ConfigError("url must begin with http:// or https://, and a valid host")  # Any part may be secret.
         if not timeout_seconds > 0:
             raise ConfigError(f"timeout_seconds must be above 0, not {timeout_seconds!r}")
         self._node = node
@@ -135,7 +136,7 @@ class Webhook:
     @property
     def _host(self) -> str:
         """Host of the URL, for logs. Other parts of the URL may be secret."""
-        return printable(urlsplit(self._url).hostname or "")
+        return printable(urlsplit(without_secrets(self._url)).hostname or "")
 
     def _leads(self) -> bool:
         """Whether the node runs in this process and leads."""
@@ -183,10 +184,19 @@ class Webhook:
             with self._opener.open(request, timeout=self._timeout_seconds):
                 pass  # anything but 2xx raises
         except (OSError, HTTPException, ValueError) as error:  # URLError and timeouts are OSErrors
-            self.error = printable(str(error)) or type(error).__name__
+            path = urlsplit(self._url).path if isinstance(error, InvalidURL) else ""  # Only this error repeats it.
+            self.error = printable(scrubbed(str(error), self._url, path)) or type(error).__name__
             if self.error != before:
                 log.warning("%s: %s did not accept a request, retrying: %s", self._name, self._host, self.error)
         return self.error
+
+
+def _is_http_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+    except ValueError:  # Its message may repeat a password.
+        return False
+    return parts.scheme in ("http", "https") and bool(parts.netloc)
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):

@@ -26,7 +26,7 @@ PLAIN = {
 }
 
 # Parts of geraft that each part may import. The longest name that matches a module applies. "*" is everything, "" the
-# public names of geraft itself. Each part except the core may also import common.time_limits.
+# public names of geraft itself. Each part except the core may also import common.time_limits and common.urls.
 MAY_IMPORT: dict[str, set[str]] = {
     "": {"*"},  # geraft/__init__.py re-exports
     "common": set(),
@@ -507,7 +507,7 @@ def complaints(source: str, module: str, known: set[str]) -> list[str]:
     for imported, typing_only in imports_of(source, module, known):
         if imported.split(".")[0] == "geraft":
             target = imported.removeprefix("geraft").removeprefix(".")
-            allowed = MAY_IMPORT[rule] | (set() if rule == "core" else {"common.time_limits"})
+            allowed = MAY_IMPORT[rule] | (set() if rule == "core" else {"common.time_limits", "common.urls"})
             if "*" not in allowed and not any(target == one or target.startswith(one + ".") for one in allowed):
                 wrong.append(f"{module} must not import {imported}")
         elif rule == "core":

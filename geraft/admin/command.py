@@ -9,6 +9,7 @@ import atexit
 import gc
 import importlib
 import os
+import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
@@ -91,8 +92,12 @@ class VerbGroup(click.Group):
             click.echo(error.format_message())
             exit_code = 2
         except click.ClickException as error:
+            from geraft.common.urls import without_secrets
+
             path = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx else "geraft"
-            click.echo(f"{path}: {one_line(error.format_message())} (see {path} --help)", err=True)
+            # click repeats an argument that it does not expect.
+            message = re.sub(r"\w+://\S+", lambda url: without_secrets(url[0]), error.format_message())
+            click.echo(f"{path}: {one_line(message)} (see {path} --help)", err=True)
             exit_code = 2 if isinstance(error, click.UsageError) else 1
         except (click.Abort, KeyboardInterrupt):
             click.echo("geraft: interrupted", err=True)

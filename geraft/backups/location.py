@@ -64,7 +64,7 @@ def index_in(name: str) -> int:
 class BackupDirectory:
     """The files below an fsspec URL. Raises ConfigError for the URL, and StorageFailed for errors of its file system.
 
-    url: the URL without a password, for messages.
+    url: the URL without its secrets, for messages.
     """
 
     def __init__(self, url: str) -> None:

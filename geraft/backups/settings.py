@@ -6,6 +6,7 @@ import os
 from dataclasses import dataclass
 from importlib.util import find_spec
 
+from geraft.common.urls import with_safe_repr, without_secrets
 from geraft.errors import ConfigError
 
 KEEP_DAYS = 7.0
@@ -33,7 +34,8 @@ class ContinuousBackup:
 
     def __post_init__(self) -> None:
         if not isinstance(self.url, str | os.PathLike) or not ("://" in str(self.url) or os.path.isabs(self.url)):
-            raise ConfigError(f"a backup needs a URL such as s3://bucket/site, or an absolute path, not {self.url!r}")
+            shown = repr(without_secrets(self.url)) if isinstance(self.url, str) else without_secrets(repr(self.url))
+            raise ConfigError(f"a backup needs a URL such as s3://bucket/site, or an absolute path, not {shown}")
         if type(self.keep_days) not in (int, float) or not 0 < self.keep_days <= KEEP_DAYS_MAX:
             raise ConfigError(f"backups must be kept for a number of days above 0, not {self.keep_days!r}")
         seconds = self.segment_seconds
@@ -41,7 +43,7 @@ class ContinuousBackup:
             raise ConfigError(
                 f"segments must be {SEGMENT_SECONDS_MIN:g} to {SEGMENT_SECONDS_MAX:g} seconds apart, not {seconds!r}"
             )
-        object.__setattr__(self, "url", os.fspath(self.url))
+        object.__setattr__(self, "url", with_safe_repr(os.fspath(self.url)))
         object.__setattr__(self, "key_file", self.key_file and os.path.abspath(self.key_file))
 
     def check(self) -> None:

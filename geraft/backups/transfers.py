@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from geraft.backups.connections import Connections, is_sftp
+from geraft.common.urls import raise_from, scrubbed, without_secrets
 from geraft.errors import GeraftError, StorageFailed
 from geraft.files import disk_space, make_directory, new_file, write_all
 from geraft.storage.file_systems import (
@@ -18,7 +19,6 @@ from geraft.storage.file_systems import (
     is_local_file_system,
     protocols_of,
     upload,
-    without_password,
 )
 
 PIECE_BYTES = 4 * 2**20
@@ -28,11 +28,12 @@ class Transfers:
     """The files below an fsspec URL, by their names relative to it. Any thread.
 
     Raises ConfigError for the URL, and StorageFailed for errors of its file system.
-    url: the URL without a password, for messages.
+    url: the URL without its secrets, for messages.
     """
 
     def __init__(self, url: str) -> None:
-        self.url = without_password(url.rstrip("/"))
+        self.url = without_secrets(url.rstrip("/"))
+        self._secret_url = url
         self._connections = Connections(url)
         # This checks the URL. A server that is away may be back for the first transfer.
         with contextlib.suppress(StorageFailed), self._explaining_errors("reached"):
@@ -128,7 +129,8 @@ class Transfers:
         except GeraftError:  # from the source of a backup
             raise
         except Exception as error:
-            raise StorageFailed(f"{self.url} can't be {action}: {str(error) or type(error).__name__}") from error
+            reason = scrubbed(str(error), self._secret_url) or type(error).__name__
+            raise_from(StorageFailed(f"{self.url} can't be {action}: {reason}"), error, self._secret_url)
 
 
 def _list_locally(path: str) -> dict[str, int]:

@@ -18,6 +18,7 @@ from geraft.backups.location import NAME, BackupDirectory, time_in
 from geraft.cli.progress import counted, progress_bar
 from geraft.cli.times import local_time
 from geraft.client.backups import HEAD, MAGIC, SEALED
+from geraft.common.urls import without_secrets
 from geraft.pb import geraft_pb2 as pb
 from geraft.security import at_rest
 
@@ -81,7 +82,7 @@ def fetched_backup(source: str, at: datetime | None, key_file: Path | None = Non
     """
     if "://" not in source and not os.path.isdir(source):
         if not os.path.exists(source):
-            raise Failed(f"there is no file {source}")
+            raise Failed(f"there is no file {without_secrets(source)}")
         yield Path(source)
         return
     above, _, name = source.rpartition("/")

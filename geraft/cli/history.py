@@ -23,13 +23,13 @@ from geraft.cli.log import find_store, open_log_store, read_batches
 from geraft.cli.progress import progress_bar
 from geraft.cli.saved_log import SavedLog
 from geraft.cli.times import local_time
+from geraft.common.urls import without_secrets
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_snapshot, time_in_session_table
 from geraft.storage.base import Identity, RaftStorage, StoredState
-from geraft.storage.file_systems import without_password
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 
@@ -113,7 +113,7 @@ def moment_in_backup(
     """
     with ExitStack() as stack:
         above, _, name = source.rpartition("/")
-        shown = without_password(source)
+        shown = without_secrets(source)
         is_named = bool(NAME.fullmatch(name))
         url = (above or ".") if is_named else source
         fetched = stack.enter_context(fetched_backup(source, at, key_file))

@@ -33,13 +33,13 @@ from geraft.cli.serve import STORAGES, make_app_and_storage
 from geraft.cli.site_defaults import check_members
 from geraft.cli.times import TimestampParam, local_time
 from geraft.client.gateway import Gateway
+from geraft.common.urls import without_secrets
 from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeFull, StorageForeign, Unreachable
 from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.storage import LOG_NAMES
-from geraft.storage.file_systems import without_password
 from geraft.storage.ownership import keep_owner
 from geraft.threads.native import monotonic
 
@@ -317,7 +317,7 @@ def _fill(
         stack.callback(open_empty(app))
         with progress_bar("copying the state", kept.size_bytes) as show:
             app.save_snapshot(counted(moment.chunks(), show), kept.index)
-        with explain_state_errors(without_password(source)), progress_bar("loading the state"):
+        with explain_state_errors(without_secrets(source)), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:
             kept = _apply_later_entries(app, moment.log, kept, moment.last_entry)

@@ -15,5 +15,6 @@ signatures.py         signatures of functions whose annotations contain undefine
 table_connection.py   one transaction around several writes of sqlite-utils
 this_process.py       the description of this process in errors
 time_limits.py        the short limits after which a delay counts as a failure
+urls.py               keeps the keys and passwords of URLs out of messages
 versions.py           the release, and the feature levels of clusters
 """

@@ -24,6 +24,7 @@ from sqlalchemy.exc import ArgumentError
 from sqlalchemy.pool import Pool, QueuePool
 
 import geraft.db
+from geraft.common.urls import without_secrets
 from geraft.db.adapter.statements import parse_statement
 from geraft.db.link import ReadConsistency
 from geraft.db.repeated_reads import RepeatingConnection
@@ -86,7 +87,8 @@ def _directory_of(url: URL) -> str:
     """Return the absolute path in the URL; "" if it has none. SQLAlchemy has removed the first slash of the path."""
     if url.username or url.password or url.port or url.host not in (None, "localhost"):
         raise ArgumentError(
-            f"{url} must name the directory of this machine's node with three slashes, as in {url.drivername}:///srv/n1"
+            f"{without_secrets(unquote(str(url)))} must name the directory of this machine's node with three slashes,"
+            f" as in {url.drivername}:///srv/n1"
         )
     path = url.database or ""
     if make_url("geraft:///%20").database != " ":  # SQLAlchemy decodes the path only from 2.1 on

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from geraft.common.urls import raise_from, scrubbed, without_secrets
 from geraft.errors import ConfigError
 
 TEMPORARY = ".temporary"
@@ -17,10 +17,6 @@ S3_PROTOCOLS = frozenset({"s3", "s3a"})
 S3_ADVICE = "install geraft with its extra s3"
 
 
-def without_password(url: str) -> str:
-    return re.sub(r"(://[^/:@]*):[^/]*@", r"\1@", url)
-
-
 def file_system_at(url: str, **options: Any) -> tuple[Any, str]:
     """Return the fsspec file system of the URL, and the path within it. Raises ConfigError."""
     is_s3 = str(url).partition("://")[0].rpartition("::")[2] in S3_PROTOCOLS
@@ -28,12 +24,13 @@ def file_system_at(url: str, **options: Any) -> tuple[Any, str]:
         from fsspec.core import url_to_fs
     except ImportError:
         advice = S3_ADVICE if is_s3 else "run `pip install fsspec`"
-        raise ConfigError(f"{without_password(str(url))} needs the package fsspec: {advice}") from None
+        raise ConfigError(f"{without_secrets(str(url))} needs the package fsspec: {advice}") from None
     try:
         files, path = url_to_fs(url, **options)
     except (ImportError, ValueError) as error:
         reason = f"{error.__cause__ or error}: {S3_ADVICE}" if is_s3 and isinstance(error, ImportError) else error
-        raise ConfigError(f"{without_password(str(url))} can't be used: {reason}") from error
+        message = f"{without_secrets(str(url))} can't be used: {scrubbed(str(reason), str(url))}"
+        raise_from(ConfigError(message), error, str(url))
     return files, path
 
 

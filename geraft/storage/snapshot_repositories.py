@@ -12,9 +12,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
-from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
+from geraft.common.urls import raise_from, scrubbed, shows_secrets, with_safe_repr, without_secrets
+from geraft.errors import ConfigError, GeraftError, StorageCorrupt, StorageFailed
 from geraft.files import disk_space, make_directory, make_private, new_file, open_file, sync, wait_for_disk, write_all
 from geraft.storage.file_systems import (
     delete_file,
@@ -193,8 +194,10 @@ class FsspecRepository(SnapshotRepository):
     """
 
     def __init__(self, url: str, **options: Any) -> None:
-        self.url = url
-        self._files, self._root = file_system_at(url, **options)
+        self.url = with_safe_repr(url)
+        self._shown_url = without_secrets(str(url))
+        with self._hiding_secrets("used"):
+            self._files, self._root = file_system_at(url, **options)
         protocols = protocols_of(self._files)
         self._is_local = "file" in protocols
         self.local_directory = self._root if self._is_local else ""
@@ -208,10 +211,12 @@ class FsspecRepository(SnapshotRepository):
                 if not is_bucket(self._files):  # A key that is limited to its prefix may not ask about the bucket.
                     raise
             except NotImplementedError as error:
-                raise ConfigError(
-                    f"{url} can't be used here: {error}. Network file systems of fsspec do not work in a process"
-                    " patched by gevent: store snapshots in files, or run the node in its own process by geraft serve"
-                ) from error
+                message = (
+                    f"{self._shown_url} can't be used here: {self._scrubbed(error)}. Network file systems of fsspec do"
+                    " not work in a process patched by gevent: store snapshots in files, or run the node in its own"
+                    " process by geraft serve"
+                )
+                raise_from(ConfigError(message), error, str(url))
 
     def _make_directory(self) -> None:
         if self._is_local:
@@ -250,7 +255,7 @@ class FsspecRepository(SnapshotRepository):
 
         def chunks() -> Iterator[bytes]:
             with file, self._errors("read"):
-                yield from _checked_chunks(file.read, path, size_bytes)
+                yield from _checked_chunks(file.read, without_secrets(path), size_bytes)
 
         return chunks()
 
@@ -285,12 +290,29 @@ class FsspecRepository(SnapshotRepository):
 
         done: the past participle for the error message, such as "read".
         """
+        with self._hiding_secrets(done):
+            try:
+                yield
+            except FileNotFoundError as error:
+                self._fail("there is no snapshot", error)
+            except OSError as error:
+                self._fail(f"{self._shown_url} can't be {done}:", error)
+
+    @contextlib.contextmanager
+    def _hiding_secrets(self, done: str) -> Iterator[None]:
+        """Convert a library's error of any type to StorageFailed if it repeats a secret of the URL."""
         try:
             yield
-        except FileNotFoundError as error:
-            raise StorageFailed(f"there is no snapshot {error}", path=self.url) from error
-        except OSError as error:
-            raise StorageFailed(f"{self.url} can't be {done}: {error}", path=self.url) from error
+        except Exception as error:
+            if isinstance(error, GeraftError) or not shows_secrets(error, str(self.url)):
+                raise
+            self._fail(f"{self._shown_url} can't be {done}:", error)
+
+    def _fail(self, message: str, cause: Exception) -> NoReturn:
+        raise_from(StorageFailed(f"{message} {self._scrubbed(cause)}", path=self._shown_url), cause, str(self.url))
+
+    def _scrubbed(self, error: Exception) -> str:
+        return scrubbed(str(error), str(self.url))
 
 
 def _framed(chunks: Iterable[bytes]) -> Iterator[bytes]:

@@ -12,6 +12,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from geraft.common.urls import with_safe_repr
 from geraft.errors import ConfigError
 from geraft.sites import SETTING_NAMES, HiddenText, Site, SiteSettings
 
@@ -59,7 +60,7 @@ def code_directories() -> list[str | os.PathLike[str]]:
 def variables() -> dict[str, str]:
     """Return the settings in the environment, by their keys in GERAFT. The node itself reads the secret there."""
     found = {name: os.environ.get(f"GERAFT_{name}", "") for name in SETTING_NAMES if name != "SECRET"}
-    return {name: text for name, text in found.items() if text}
+    return {name: with_safe_repr(text) for name, text in found.items() if text}
 
 
 def is_overridden(name: str) -> bool:
@@ -76,6 +77,8 @@ def _with_hidden_secret(given: Any) -> dict[str, Any]:
     """
     if not isinstance(given, Mapping):
         return {}
+    if type(given) is dict and "BACKUP_URL" in given:  # The debug page and the mails to ADMINS list the setting itself.
+        given["BACKUP_URL"] = with_safe_repr(given["BACKUP_URL"])
     found = dict(given)
     for key, value in given.items():
         if value and (key == "SECRET" or key not in KEYS):

@@ -338,6 +338,7 @@ def test_views_in_the_readme_work(cluster: Any) -> None:
         {"SECRET": SECRET.encode()},
         {"SECRET": SECRET, "CONFIG": {"heartbeat": 1}},
         {"SECRETS": SECRET},
+        {"BACKUP_URL": f"ftp://ann:{SECRET}@127.0.0.1/shop", "CONFIG": {"heartbeat": 1}},
     ],
 )
 def test_debug_page_does_not_show_the_secret(changed: dict[str, Any]) -> None:

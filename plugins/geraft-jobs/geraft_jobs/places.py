@@ -8,12 +8,14 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 from functools import cache
 from typing import Any, NamedTuple
-from urllib.parse import unquote, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 import geraft
+from geraft.common.urls import without_secrets
 from geraft.errors import ConfigError
 from geraft.sites import Site, read_setting
 from geraft.structures import Structures
@@ -99,6 +101,15 @@ def store_at(place: Place, attach_seconds: float = OPEN_SECONDS) -> Structures:
     return _opened.setdefault(place, ProcessLocal()).get(lambda: place.open(attach_seconds))
 
 
+def _split_url(url: str) -> SplitResult:
+    """Parse a URL. Raises ConfigError if it is invalid, or if a part of its password would count as the address."""
+    with suppress(ValueError):  # Its message may repeat the password.
+        part = urlsplit(url)
+        if not part.netloc or "@" not in part.query + part.fragment:
+            return part
+    raise ConfigError(f"{without_secrets(url)!r} is not a valid URL: if it has a password, leave that out")
+
+
 def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
     """Return the cluster location that the URLs name: either one directory, or several members. Raises ConfigError.
 
@@ -113,7 +124,7 @@ def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
     tls = str(options.get("tls") or os.environ.get("GERAFT_TLS_DIR") or "")
     addresses: tuple[str, ...] = ()
     directories = set()
-    for part in map(urlsplit, urls):
+    for part in map(_split_url, urls):
         is_bare = not part.path.strip("/") or part.path.strip("/").isdecimal()
         if not part.netloc or (part.netloc == "localhost" and not is_bare):
             directories.add(unquote(part.path))
@@ -125,8 +136,8 @@ def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
         return Place(seeds=addresses, tls=tls)
     if addresses or len(directories) != 1 or directories <= {"", "/"}:
         raise ConfigError(
-            f"{';'.join(urls)!r} must name a directory, as {SCHEME}:///srv/shop/n1, or members of the cluster, as"
-            f" {SCHEME}://10.0.0.1:7001;{SCHEME}://10.0.0.2:7001"
+            f"{without_secrets(';'.join(urls))!r} must name a directory, as {SCHEME}:///srv/shop/n1, or members of the"
+            f" cluster, as {SCHEME}://10.0.0.1:7001;{SCHEME}://10.0.0.2:7001"
         )
     directory = os.path.normpath(directories.pop())
     members = members_of(options.get("members") or os.environ.get("GERAFT_MEMBERS") or {})

@@ -22,8 +22,8 @@ from celery.result import GroupResult, ResultSet, allow_join_result
 from celery.utils.functional import _regen
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
-from kombu.utils.url import maybe_sanitize_url
 
+from geraft.common.urls import without_secrets
 from geraft.errors import CommandTooLarge, ConfigError, FeatureLevelTooLow, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Structures
 from geraft.structures.base.handle import call_store, checked_ttl
@@ -122,8 +122,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL for the startup banner of a worker. Celery's own method can't parse a URL with several
         members."""
-        parts = (self.url or "").split(";")
-        return ";".join(parts if include_password else map(maybe_sanitize_url, parts))
+        url = self.url or ""
+        return url if include_password else without_secrets(url)
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return isinstance(exc, BackendError) and isinstance(exc.__cause__, NothingHappened)
