@@ -152,7 +152,7 @@ def _write_files(connection: Any, directory: str, names: Sequence[str]) -> None:
     exported = left_out = 0
     total = 0 if names else connection.execute("SELECT count(name) FROM files").fetchall()[0][0]
     with progress_bar("writing the files", total) as show:
-        for name, problem in export_uploads(connection, directory, names):
+        for name, problem in export_uploads(connection, directory, names, _report_other_name):
             if problem:
                 left_out += 1
                 print(f"{name!r}: {one_line(problem)}", file=sys.stderr)  # click.echo would write into the bar
@@ -162,3 +162,7 @@ def _write_files(connection: Any, directory: str, names: Sequence[str]) -> None:
     click.echo(one_line(f"{click.format_filename(directory)} has {exported} of the uploaded files"))
     if left_out:
         raise Failed(f"the export lacks {left_out} of the files: see the lines above")
+
+
+def _report_other_name(name: str, path: str) -> None:
+    print(f"{name!r}: a file system can't hold this name, so the file is exported as {path!r}", file=sys.stderr)

@@ -2,25 +2,32 @@
 
 import os
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from geraft.common.platform import sync_file
+from geraft.db.upload_names import shortened, substitute
 from geraft.db.uploads import clean_name
 from geraft.files import close_now
 from geraft.storage.node_files import check_no_node_file
 
 _ALL = "SELECT name, id, size, time FROM files WHERE name IS NOT NULL ORDER BY name"
 _NAMED = "SELECT name, id, size, time FROM files WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0')"
+_BELOW = "SELECT 1 FROM files WHERE name > ?1 || '/' AND name < ?1 || '0' LIMIT 1"
+_MARK = "~"
+"""It differs from the mark of names that are shortened when they are saved, so that the two never collide."""
 
 
-def export_uploads(connection: Any, directory: str, names: Sequence[str]) -> Iterator[tuple[str, str]]:
+def export_uploads(
+    connection: Any, directory: str, names: Sequence[str], on_renamed: Callable[[str, str], None] | None = None
+) -> Iterator[tuple[str, str]]:
     """Export the files one by one. Yield each name with the reason why it was left out, or with "" after a success.
 
     connection: a connection of sqlite3 or geraft.db, whose view of the database does not change meanwhile.
     directory: an existing directory. No file in it is replaced, and no symbolic link below it is followed.
     names: the files and directories to export, in their normal form. Without names, all files are exported.
+    on_renamed: a function that gets the name and the path of each file that was exported under another name.
     """
     for wanted in names or ["."]:
         is_missing = wanted != "."
@@ -28,13 +35,24 @@ def export_uploads(connection: Any, directory: str, names: Sequence[str]) -> Ite
         for name, file_id, size, modified in rows:
             is_missing = False
             try:
-                _export(directory, clean_name(name, is_file=True), _chunks(connection, file_id, size), modified)
+                path = _path_for(connection, clean_name(name, is_file=True))
+                _export(directory, path, _chunks(connection, file_id, size), modified)
             except (OSError, ValueError, OverflowError) as error:
                 yield name, str(error)
             else:
+                if path != name and on_renamed is not None:
+                    on_renamed(name, path)
                 yield name, ""
         if is_missing:
             yield wanted, "there is no uploaded file of this name"
+
+
+def _path_for(connection: Any, name: str) -> str:
+    """Return the name, or a substitute if it is too long or also that of a directory. Up to 0.5.0 both were stored."""
+    above, slash, leaf = name.rpartition("/")
+    if connection.execute(_BELOW, (name,)).fetchall():
+        leaf = substitute(leaf, _MARK * 2)  # A directory whose name is too long gets the single mark.
+    return shortened(above + slash + leaf, _MARK)
 
 
 def _chunks(connection: Any, file_id: str, size: int) -> Iterator[bytes]:

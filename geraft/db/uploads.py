@@ -18,11 +18,13 @@ import time
 from collections import abc, deque
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
+from itertools import accumulate
 from typing import Any, Literal
 
 from geraft import db, errors
 from geraft.calls.web_requests import run_uncounted
 from geraft.common.environment import typed_size
+from geraft.db.upload_names import STEP_BYTES_MAX, fits
 
 BYTES_MAX = 100 * 2**20
 """Default size limit of a file."""
@@ -33,6 +35,7 @@ ABANDONED_SECONDS = 3600.0
 _FILES = "CREATE TABLE IF NOT EXISTS files (id TEXT PRIMARY KEY, name TEXT UNIQUE, size INTEGER, time REAL)"
 _CHUNKS = "CREATE TABLE IF NOT EXISTS chunks (id TEXT, start INTEGER, data BLOB, PRIMARY KEY (id, start))"
 _BEGIN_WRITING = "BEGIN IMMEDIATE", _FILES, _CHUNKS
+_EXISTS = "SELECT 1 FROM files WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0') LIMIT 1"  # 0 follows /
 _UNLINK = "UPDATE files SET name = NULL, time = 0 WHERE name = ?"
 _DISPLAYED_TYPES = re.compile(r"(image|audio|video)/.+|application/pdf|text/(plain|css|vtt)")
 Rename = abc.Callable[[str], str] | None
@@ -75,8 +78,7 @@ class Uploads:
 
     def exists(self, name: str) -> bool:
         """Return whether this is the name of a file, or of a directory that has files."""
-        query = "SELECT 1 FROM files WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0') LIMIT 1"  # 0 follows /
-        return bool(self._select(query, clean_name(name)))
+        return bool(self._select(_EXISTS, clean_name(name)))
 
     def listdir(self, path: str) -> tuple[list[str], list[str]]:
         """Return the sorted names of the directories and of the files in a directory. Scans all names below it."""
@@ -99,9 +101,14 @@ class Uploads:
         rename: a function that returns another name for one that is taken. Without it, FileExistsError is raised.
         mtime: the time of the file in seconds since the epoch; by default the present time.
 
+        A new name must be one that a file system can hold beside the others. A step of more than 255 bytes raises
+        ValueError. A name below a file raises FileExistsError, and so does overwriting a directory.
+
         Raises CommandTooLarge, and TransactionAborted if the upload has paused for so long that it was removed.
         """
         name, file_id, size = clean_name(name, is_file=True), os.urandom(16).hex(), 0
+        if not fits(name) and not self.exists(name):  # Spare the cluster the chunks.
+            raise _too_long(name)
         try:
             for chunk in (part[at : at + CHUNK_BYTES] for part in parts for at in range(0, len(part), CHUNK_BYTES)):
                 self.check_size(size + len(chunk))
@@ -110,8 +117,8 @@ class Uploads:
                 run_uncounted(self._add_chunk, file_id, size, chunk)
                 size += len(chunk)
             while not self._publish(file_id, name, size, mtime or time.time(), overwrite):
-                if rename is None:
-                    raise FileExistsError(f"there is already an uploaded file {name!r}")
+                if rename is None or overwrite:
+                    raise FileExistsError(f"there is already an uploaded file {name!r}, or a directory of this name")
                 name = clean_name(rename(name))
         finally:
             run_uncounted(self._remove_loose_rows, file_id)
@@ -134,10 +141,12 @@ class Uploads:
         with self._transaction() as connection:
             if list(connection.execute("SELECT total(length(data)) FROM chunks WHERE id = ?", (file_id,))) != [(size,)]:
                 raise db.TransactionAborted(f"the upload of {name!r} paused for too long, and was removed: repeat it")
-            if overwrite:
-                connection.execute(_UNLINK, (name,))
-            if_free = "REPLACE INTO files SELECT ?1, ?2, ?3, ?4 WHERE NOT EXISTS (SELECT 1 FROM files WHERE name = ?2)"
-            return bool(connection.execute(if_free, (file_id, name, size, modified)).rowcount)
+            # Any file may be replaced, also one whose name only an earlier release has accepted.
+            replaces = overwrite and connection.execute(_UNLINK, (name,)).rowcount
+            if not replaces and not _is_free(connection, name):
+                return False
+            connection.execute("REPLACE INTO files VALUES (?, ?, ?, ?)", (file_id, name, size, modified))
+            return True
 
     def _remove_loose_rows(self, finished_id: str = "") -> None:
         """Remove the expired loose rows, and this one if it is loose. Each transaction removes at most 16 chunks.
@@ -174,6 +183,22 @@ class Uploads:
                 connection.execute(statement)
             yield connection
         self._idle.append(connection)
+
+
+def _is_free(connection: Any, name: str) -> bool:
+    """Return whether no file or directory has this name. Raises if a file system could not create the file."""
+    if connection.execute(_EXISTS, (name,)).fetchall():
+        return False
+    if not fits(name):
+        raise _too_long(name)
+    for directory in accumulate(name.split("/")[:-1], os.path.join):
+        if connection.execute("SELECT 1 FROM files WHERE name = ?", (directory,)).fetchall():
+            raise FileExistsError(f"{name!r} can't be stored, because {directory!r} is a file and not a directory")
+    return True
+
+
+def _too_long(name: str) -> ValueError:
+    return ValueError(f"the name of a file or directory must have at most {STEP_BYTES_MAX} bytes: shorten {name!r}")
 
 
 shared_uploads = lru_cache(maxsize=100)(Uploads)

@@ -13,7 +13,7 @@ import pytest
 
 import geraft.db
 from geraft.db.upload_export import export_uploads
-from geraft.db.uploads import CHUNK_BYTES, Uploads
+from geraft.db.uploads import CHUNK_BYTES, Upload, Uploads
 
 pytestmark = pytest.mark.slow  # the first test starts a node
 
@@ -47,12 +47,13 @@ def test_named_files_and_directories_keep_their_times(uploads: Uploads, database
 
 def test_different_files_are_kept_and_reported(uploads: Uploads, database: Any, tmp_path: Path) -> None:
     existing = {"same": b"12", "longer": b"123", "other": b"13", "shorter": b"1"}
-    for name in [*existing, "pipe", "same/below", "x" * 256, "z"]:
+    for name in [*existing, "pipe", "file/below", "z"]:
         uploads.save(name, [b"12"])
+    existing["file"] = b""
     for name, content in existing.items():
         (tmp_path / name).write_bytes(content)
     os.mkfifo(tmp_path / "pipe")
-    assert left_out(database, tmp_path) == {"longer", "other", "shorter", "pipe", "same/below", "x" * 256}
+    assert left_out(database, tmp_path) == {"longer", "other", "shorter", "pipe", "file/below"}
     assert files_in(tmp_path) == existing | {"z": b"12"}
 
 
@@ -82,3 +83,21 @@ def test_large_file_is_written_and_compared_in_little_memory(uploads: Uploads, d
     finally:
         tracemalloc.stop()
     assert (tmp_path / "a").stat().st_size == 20 * CHUNK_BYTES
+
+
+def test_impossible_names_of_earlier_releases_stay_usable(uploads: Uploads, database: Any, tmp_path: Path) -> None:
+    long = "写" * 90
+    names = ["a", "a/b", long, f"{long}/b", f"{long}1.jpg", f"{long}2.jpg", f"b.{long}"]
+    for name in names:
+        uploads.save("valid", [b"old"])
+        database.execute("UPDATE files SET name = ? WHERE name = 'valid'", (name,))
+    for name in names:
+        assert Upload(uploads, name).read() == b"old"
+        uploads.save(name, [name.encode()], overwrite=True)
+    for _ in range(2):
+        paths = {"a/b": "a/b"}
+        assert dict(export_uploads(database, str(tmp_path), [], paths.__setitem__)) == dict.fromkeys(names, "")
+        assert files_in(tmp_path) == {paths[name]: name.encode() for name in names}
+    for name in names:
+        uploads.delete(name)
+    assert uploads.listdir("") == ([], [])

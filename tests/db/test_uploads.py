@@ -282,3 +282,17 @@ def test_headers_let_no_file_run_a_script(file: str, kind: str, policy: str | No
         "Content-Encoding": "identity",
         **({"Content-Security-Policy": policy} if policy else {}),
     }
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_name_that_no_file_system_holds_is_refused(uploads: Uploads, store: Any, name: str, overwrite: bool) -> None:
+    uploads.save("a/b", [b"x"])
+    for long in "é" * 128, "x" * 256 + "/a":
+        with pytest.raises(ValueError, match="255 bytes"):
+            uploads.save(long, [b"x"], overwrite=overwrite)
+        with pytest.raises(ValueError, match="255 bytes"):
+            uploads.save("a/b", [b"x"], rename=lambda _, long=long: long)
+    for conflicting in "a", "a/b/c", "a/b/c/d":
+        with pytest.raises(FileExistsError):
+            uploads.save(conflicting, [b"x"], overwrite=overwrite)
+    assert stored(store, name) == (["a/b"], 1)

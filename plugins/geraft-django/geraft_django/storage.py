@@ -24,6 +24,7 @@ from django.db.models.fields.files import FieldFile
 from django.utils import cache, deconstruct
 from django.views.decorators.http import require_safe
 
+from geraft.db.upload_names import fits, shortened
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads, uploads_of_site
 from geraft_django import opened
 
@@ -65,6 +66,16 @@ class GeraftStorage(Storage):  # type: ignore[misc]
             self.uploads.check_size(content.size or 0)
         parts = (part.encode() if isinstance(part, str) else part for part in content.chunks(CHUNK_BYTES))
         return self.uploads.save(_cleaned(name), parts, **options)
+
+    def get_available_name(self, name: str, max_length: int | None = None) -> Any:
+        """Also shorten a name that has too many bytes for a file system. Django's max_length counts characters."""
+        name = str(name).replace("\\", "/")
+        if not fits(name) and not (self.allow_overwrite and self.exists(name)):
+            name = shortened(name)
+        return super().get_available_name(name, max_length)
+
+    def get_alternative_name(self, file_root: str, file_ext: str) -> str:
+        return shortened(super().get_alternative_name(file_root, file_ext))
 
     def is_name_available(self, name: str, max_length: int | None = None) -> bool:
         return not (max_length and len(name) > max_length) and (self.allow_overwrite or not self.exists(name))

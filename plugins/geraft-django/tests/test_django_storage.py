@@ -432,3 +432,30 @@ def test_files_are_read_with_the_consistency_lease_of_the_site(storage: Any) -> 
     with patch.object(opened, "store", return_value=store().with_options(consistency="lease")), spy as ask:
         assert content_of(storage, name) == DIGITS
     assert {call.args[1] for call in ask.call_args_list} == {"lease"}
+
+
+@pytest.mark.parametrize("max_length", [None, 100, 90])
+def test_long_names_are_shortened_and_exported(storage: Any, tmp_path: Path, max_length: int | None) -> None:
+    wanted = ["写" * 86 + ".jpg", "x" * 251 + ".jpg", "😀" * 64 + "/a.jpg"] * 2
+    names = {storage.save(name, ContentFile(DIGITS), max_length) for name in wanted}
+    call_command("geraft_export_media", tmp_path)
+    assert [(tmp_path / name).read_bytes() for name in names] == [DIGITS] * 6
+    assert all(name.endswith(".jpg") and len(name) <= (max_length or 255) for name in names)
+
+
+def test_file_and_directory_share_no_name(storage: Any) -> None:
+    storage.save("a/b", ContentFile(DIGITS))
+    assert storage.save("a", ContentFile(DIGITS)).startswith("a_")
+    with pytest.raises(FileExistsError):
+        storage.save("a/b/c", ContentFile(DIGITS))
+    with pytest.raises(FileExistsError):
+        GeraftStorage(storage.database, allow_overwrite=True).save("a", ContentFile(DIGITS))
+
+
+def test_export_prints_the_substitute_for_a_long_name_of_an_earlier_release(storage: Any, tmp_path: Path) -> None:
+    storage.save("a", ContentFile(DIGITS))
+    with closing(geraft.db.connect(store(), storage.database, isolation_level=None)) as connection:
+        connection.execute("UPDATE files SET name = ?", ["x" * 256])
+    call_command("geraft_export_media", tmp_path, stderr=(output := io.StringIO()))
+    (file,) = tmp_path.iterdir()
+    assert re.fullmatch(f"'x{{256}}': .* exported as '{file.name}'\n", output.getvalue())
