@@ -6,6 +6,7 @@ The repositories for its snapshots are defined in storage/snapshot_repositories.
 from __future__ import annotations
 
 import contextlib
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -173,6 +174,8 @@ class _SimpleAppAdapter(RaftApp, OffersExtras):
 
     def keep_beside(self, path: str) -> None:
         if self._given is not None and self._given.durable:
+            self._beside = path if _is_default_repository(self._given, path) else ""
+            self._made = self._given
             return
         if self._given is not None and path:
             log.warning("snapshots are kept in %s, beside the log: the repository given is not durable", path)
@@ -275,6 +278,15 @@ class TimedAppAdapter(_SimpleAppAdapter):
 
     def feature_level_raised(self, level: int) -> None:
         self.app.feature_level_raised(level)
+
+
+def _is_default_repository(repository: SnapshotRepository, path: str) -> bool:
+    """Return whether the repository equals the one that an app gets by default, in the directory `path`.
+
+    A subclass is another repository, as it may also store its snapshots elsewhere.
+    """
+    is_plain = type(repository) is FileRepository
+    return is_plain and bool(path) and os.path.realpath(repository.local_directory) == os.path.realpath(path)
 
 
 def _begin_snapshot(app: SimpleRaftApp) -> Callable[[], bytes | Iterable[bytes]]:

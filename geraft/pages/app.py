@@ -422,8 +422,8 @@ class DatabasesApp(TimedAppAdapter):
         return not self._is_any_ahead() and self._prepare_structures()
 
     def _may_refer(self) -> bool:
-        """Return whether a snapshot may refer to the data files. A repository that the user has chosen may be meant to
-        outlive them."""
+        """Return whether a snapshot may refer to the data files. A repository in another place than the default one
+        may be meant to outlive them."""
         is_supported = self.app.context.feature_level >= REFERENCES_LEVEL
         if not is_supported or not self._beside or self._count_voters is None:
             return False

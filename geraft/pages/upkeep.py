@@ -26,6 +26,8 @@ DEAD_BYTES_MIN = 64 * 2**20
 DEAD_SHARE_MAX = 0.25
 """A snapshot is due when the kept ones hold this share of the data, and DEAD_BYTES_MIN, in files that nothing else
 needs. The minimum keeps the history of a small database as long as its log allows."""
+FULL_COPY_BYTES_MIN = 8 * 2**20
+"""From this size of the data on, a node replaces its full snapshots as soon as it may make references."""
 FULL_COPIES = 4
 """How often a node with full snapshots stores its data besides the page stores: in three snapshots, and in the log."""
 
@@ -160,6 +162,8 @@ class FileUpkeep:
             return self._has_reference()
         kept = self._snapshots.newest_two()
         data_bytes = self._data_bytes()
+        if None in kept and data_bytes >= max(FULL_COPY_BYTES_MIN, self._snapshots.own_bytes):
+            return True
         sizes: dict[str, int] = {}
         for reference in filter(None, kept):
             sizes |= sizes_by_path(self._files.path, reference.roots)

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from random import Random
+from typing import Any
+from unittest.mock import patch
 from zlib import crc32
 
 import pytest
 from single_app import NAME, SingleApp, data_files, encode_pages, page, single_app, snapshot_path
 
+from geraft.cli.serve import make_app_and_storage
 from geraft.errors import StorageCorrupt, Unreachable
+from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Kind
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES
 from geraft.pages.snapshots.references import open_stored_snapshot
+from geraft.simple import FileRepository, to_raft_app
+from geraft.structures import Structures
 
 
 def random_pages(numbers: Iterable[int], seed: int = 1) -> dict[int, bytes]:
@@ -69,6 +76,32 @@ def test_reference_has_the_stream_and_the_measure_of_the_full_snapshot(state: st
         member.app.install_snapshot(index)
         check_reference(member, index, full)
         assert member.hash(full=True) == node.hash(full=True) == plain.hash(full=True)
+
+
+class MirroredRepository(FileRepository):
+    """Stands for a repository that also uploads its files."""
+
+
+def app_with(repository: FileRepository) -> Any:
+    return to_raft_app(ObjectApp(Structures), repository)
+
+
+@pytest.mark.parametrize(
+    ("make_app", "refers"),
+    [
+        pytest.param(lambda at: make_app_and_storage("sqlite", at, "full", Structures)[0], True, id="geraft serve"),
+        pytest.param(lambda at: app_with(FileRepository(at / "snapshots")), True, id="named"),
+        pytest.param(lambda at: app_with(FileRepository(at / "link" / "snapshots")), True, id="through a link"),
+        pytest.param(lambda at: app_with(MirroredRepository(at / "snapshots")), False, id="subclass"),
+    ],
+)
+def test_default_repository_gets_references_also_if_it_is_passed(make_app: Callable[[Path], Any], refers: bool) -> None:
+    with single_app(refers=True) as node:
+        (node.directory / "link").symlink_to(node.directory)
+        with patch("single_app.to_raft_app", return_value=make_app(node.directory)):
+            node.restart()
+        commit(node, [1])
+        assert node.is_reference(node.take_snapshot()) == refers
 
 
 def test_measure_follows_the_changes_between_references() -> None:

@@ -98,6 +98,19 @@ def test_snapshot_is_wanted_when_the_kept_ones_hold_enough_dead_space(reserve_by
         assert not node.look_after_files(reserve_bytes=reserve_bytes).wants_snapshot
 
 
+def test_both_full_snapshots_are_replaced_once_references_are_possible() -> None:
+    with single_app(refers=True) as node:
+        node.voter_count = 2
+        node.commit_pages(dict.fromkeys(range(1, 2049), page("a")))
+        node.take_snapshot()
+        node.voter_count = 3
+        for _ in range(2):
+            assert node.look_after_files().wants_snapshot
+            node.commit_pages({1: page("b")})
+            node.take_snapshot()
+        assert not node.look_after_files().wants_snapshot
+
+
 @pytest.mark.parametrize(("free_pages", "has_room"), [(399, False), (400, True)])
 def test_cluster_that_drops_to_two_voters_makes_full_snapshots_only_with_room(free_pages: int, has_room: bool) -> None:
     """Otherwise the replacement of a machine would fill the disks of the others."""
