@@ -262,7 +262,7 @@ class JoinRefused(StartRefused):
 
 
 class RecoveryRefused(StartRefused):
-    """The store holds no log from which a cluster could be recovered."""
+    """The store holds no log from which a cluster could be recovered, or its state can't be read."""
 
 
 class ClassEdited(StartRefused):

@@ -5,14 +5,16 @@ Loses every acknowledged write that this store lacks.
 
 from __future__ import annotations
 
+import os
 import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from glob import glob
 
 from geraft.core.entries import INDEX_MAX, TERM_LEAP_MAX, Ballot, EntryBatch, EntryId, EntryKind, EntryTime
 from geraft.core.membership import Birth, Configuration, Member
-from geraft.errors import ConfigError, RecoveryRefused
+from geraft.errors import ConfigError, RecoveryRefused, StorageError
 from geraft.names import checked_members
 from geraft.replicated import sessions
 from geraft.storage.base import Identity, RaftStorage, StoredState
@@ -57,11 +59,54 @@ def _holding(state: StoredState) -> Holding:
     )
 
 
-def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None) -> Holding:
+def verify(storage: RaftStorage) -> list[str]:
+    """Read the snapshot, the pages and the entries that the node needs at its start, without changing them.
+
+    Return warnings: about each damaged snapshot that the node can do without, or that the snapshots are not beside the
+    log and were therefore not read. Raises the errors of inspect(), and RecoveryRefused if the state can't be read.
+    """
+    state = storage.open()
+    try:
+        _holding(state)
+        return _verify(storage, state, _with_lower_terms(storage, state)[1])
+    finally:
+        storage.close()
+
+
+def _verify(storage: RaftStorage, state: StoredState, outdated: list[int]) -> list[str]:
+    """Do the work of verify() on an open store. outdated: the indexes of the snapshots that a recovery removes."""
+    from geraft.pages.fallback import StartingPointSearch
+    from geraft.pages.files.names import databases_path
+    from geraft.storage.snapshot_repositories import FileRepository, MemoryRepository
+
+    path = storage.snapshots_path
+    # A directory with only other files may belong to an app that has its own format, or another repository.
+    is_beside = os.path.isdir(path) and bool(
+        glob("snapshot-" + "[0-9]" * 20, root_dir=path) or not glob("*", root_dir=path)
+    )
+    if state.snapshots and not is_beside:
+        return [
+            "the state was NOT verified, as no snapshot is beside the log. Unless the node stores its snapshots in"
+            " another place or format, they are lost"
+        ]
+    state = replace(state, snapshots=tuple(one for one in state.snapshots if one.index not in outdated))
+    try:
+        repository = FileRepository(path) if is_beside else MemoryRepository()  # which creates no directory
+        index, skipped = StartingPointSearch(repository, databases_path(path), state, storage.read).find(reads_all=True)
+    except StorageError as error:
+        raise RecoveryRefused(f"the state of this node can't be read ({error})") from error
+    source = f"snapshot {index} and the log" if index else "the log"
+    return [
+        f"snapshot {at} can't be read ({why}), so the node rebuilds it from {source}" for at, why in skipped.items()
+    ]
+
+
+def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None, accept_damage: bool = False) -> Holding:
     """Found a new cluster from the store, with all its entries, and return a summary of the store afterwards.
 
     voters: the voters of the new cluster, as addresses by id. The default is this node alone. The other voters must
     start with empty stores and join.
+    accept_damage: True omits verify(), so that the readable part of a damaged state can be saved.
 
     One atomic, durable write sets a new cluster id and appends a configuration entry. That entry's term is the term of
     the last entry plus one. From then on the members of the old cluster are foreign and can't rejoin with their stores.
@@ -69,7 +114,7 @@ def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None) ->
     terms too high for any real cluster get lower terms.
 
     Entries that only other nodes hold are lost, even if they were acknowledged. Entries in this store count as
-    committed, even if they were not. Raises the errors of inspect(), and ConfigError if `voters` lacks this node.
+    committed, even if they were not. Raises the errors of verify(), and ConfigError if `voters` lacks this node.
     """
     state = storage.open()  # stays locked to the end, so that no other process writes between reading and appending
     try:
@@ -77,6 +122,8 @@ def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None) ->
         lowered, outdated = _with_lower_terms(storage, state)
         term = lowered[-1].term if lowered else holding.last_entry.term
         identity, ballot, batches = _new_beginning(holding, term + 1, voters)
+        if not accept_damage:
+            _verify(storage, state, outdated)
         for index in outdated:  # an earlier snapshot and the log have the same content
             storage.forget_snapshot(index)
         storage.recover(identity, ballot, [*lowered, *batches])

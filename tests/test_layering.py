@@ -184,7 +184,10 @@ MAY_IMPORT: dict[str, set[str]] = {
         *CORE_TYPES,
         *PLAIN,
     },
-    "recovery": {"core.entries", "core.membership", "errors", "names", "replicated.sessions", "storage.base"},
+    "recovery": {
+        *("core.entries", "core.membership", "errors", "names", "replicated.sessions", "storage.base"),
+        *("pages.fallback", "pages.files.names", "storage.snapshot_repositories"),
+    },
     "node": {
         "app",
         "backups",
@@ -260,7 +263,12 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("common.versions", "files", "replicated.app_databases", "replicated.app_extras", "simple"),
         "replicated.query_time",
         "replicated.space_needs",
+        "storage.base",
         "watches.notifications",
+    },
+    "pages.fallback": {
+        *("core.entries", "core.snapshots", "errors", "pages", "replicated.app_databases"),
+        *("storage.base", "storage.snapshot_repositories"),
     },
     "pages.leases": {
         "calls.requests",

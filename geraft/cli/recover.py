@@ -9,9 +9,12 @@ import click
 
 from geraft.admin.command import Failed, MembersParam, current_site
 from geraft.cli.log import find_store
+from geraft.cli.progress import progress_bar
+from geraft.errors import RecoveryRefused
 
 if TYPE_CHECKING:
     from geraft.recovery import Holding
+    from geraft.storage.base import RaftStorage
 
 ACCEPT = "--yes-i-accept-that-acknowledged-writes-may-be-lost"
 
@@ -30,13 +33,17 @@ ACCEPT = "--yes-i-accept-that-acknowledged-writes-may-be-lost"
     help="Voters of the new cluster, including this node. The others start with empty stores.  [default: this node]",
 )
 @click.option(ACCEPT, "accepted", is_flag=True, help="Change the store. Without this flag, only show its state.")
-def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool) -> None:
+@click.option("--accept-damage", is_flag=True, help="Continue although a part of the state can't be read.")
+def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool, accept_damage: bool) -> None:
     """Continue with the store of one node after a cluster has lost most of its voters for good. This is the last
     resort.
 
     Writes that this node does not have are lost, including acknowledged ones. First run the command without the long
     flag on every node that is left, and choose the one with the newest last log entry. Compare terms first, then
     indexes.
+
+    The command first reads the snapshot, the pages of the databases and the log. If they do not give the whole state,
+    it fails and changes nothing.
 
     The store becomes the beginning of a new cluster with a new id. Other nodes of the old cluster can't join it with
     their data: they have to start with empty stores.
@@ -56,6 +63,8 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool) -> No
     before = inspect(storage)
     click.echo(f"{data_dir} has this state of cluster {before.identity.cluster_id}:")
     _print(before)
+    for warning in _verify(storage, accept_damage):
+        click.echo(f"Warning: {warning}.")
     click.echo(
         "The store does not record which of its entries were committed. All of them will count as committed. Entries\n"
         "that only other members had are LOST, INCLUDING ACKNOWLEDGED WRITES."
@@ -65,7 +74,7 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool) -> No
             "nothing was changed. To recover, permanently shut down all other nodes of this cluster,"
             f" then repeat the command with {ACCEPT}"
         )
-    after = recover_store(storage, voters=voters)
+    after = recover_store(storage, voters=voters, accept_damage=True)  # the pages have just been read
     click.echo(f"It now is the beginning of cluster {after.identity.cluster_id}:")
     _print(after)
     if current_site() is not None:
@@ -86,6 +95,22 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool) -> No
         "  3. Start the other nodes with new directories:"
         f" geraft serve --id NAME --listen HOST:PORT --data-dir DIR --join {address}"
     )
+
+
+def _verify(storage: RaftStorage, accept_damage: bool) -> list[str]:
+    """Read the state, and return the warnings about it. Raises Failed."""
+    from geraft.recovery import verify
+
+    try:
+        with progress_bar("verifying the state"):
+            return verify(storage)
+    except RecoveryRefused as error:
+        if accept_damage:
+            return [f"{error}. IT REMAINS DAMAGED after a recovery"]
+        raise Failed(
+            f"{error}. Nothing was changed. Put the files back, recover another node, or restore a backup. To save"
+            " the readable part, recover a copy of this directory with --accept-damage"
+        ) from error
 
 
 def _print(holding: Holding) -> None:

@@ -6,6 +6,7 @@ deltas       the bytes of changed pages
 state        DatabaseState: the replicated state of one database, without its pages
 leases/      the queues of writers, which are in the memory of the nodes
 directory    PageStores: the files of all databases of a node, at its start and when it installs a snapshot
+fallback     finds the newest snapshot whose pages are whole, for a starting node and for geraft recover
 files/       the page store of one database: append-only files, which all processes of the machine read
 upkeep       FileUpkeep: verifies cold pages, and decides when cleaning and snapshots free space
 room         the free space that they need for that

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from geraft.app import LogTime, MakeSnapshot
 from geraft.common.time_limits import time_limits
 from geraft.common.versions import REFERENCES_LEVEL
-from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt
+from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt, StorageError
 from geraft.files import wait_for_disk
 from geraft.names import printable
 from geraft.pages.commands import (
@@ -35,6 +35,7 @@ from geraft.pages.commands import (
 )
 from geraft.pages.deltas import PAGE_BYTES, Delta, decode_deltas
 from geraft.pages.directory import PageStores, ReadEntry
+from geraft.pages.fallback import ReadLog, StartingPointSearch
 from geraft.pages.files.names import databases_path
 from geraft.pages.files.version import Version
 from geraft.pages.snapshots.checksums import Measure, MeasuredChunks, PageMeasures
@@ -55,6 +56,7 @@ from geraft.watches.notifications import notify
 if TYPE_CHECKING:
     from geraft.objects.app import ObjectApp
     from geraft.runtime.loop.lease_handler import LeaseHandler
+    from geraft.storage.base import StoredState
 
 DATABASES_MAX = 100
 """Maximum number of databases in a cluster. A small database keeps three files open on every node."""
@@ -134,6 +136,17 @@ class DatabasesApp(TimedAppAdapter):
         self._read_entry = read_entry
         self._files.check_access()  # an error in install_snapshot would count as damage of the snapshot
         self._snapshots.load(self._files.find_files())
+
+    def _geraft_snapshots_to_skip(
+        self, state: StoredState, read_log: ReadLog, *, reads_all: bool
+    ) -> Mapping[int, StorageError]:
+        if not self._snapshots.has_reference:
+            return {}
+        search = StartingPointSearch(self.repository, self._files.path, state, read_log)
+        try:
+            return search.find(reads_all=reads_all).skipped
+        except StorageError:
+            return {}  # the newest snapshot still has the structures, and the pages that are whole
 
     def _geraft_close_files(self) -> None:
         self._files.close()

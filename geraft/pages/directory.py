@@ -192,7 +192,7 @@ class PageStores:
         stores: dict[str, PageStore] = {}
         if read_entry is not None:
             for name in {found.name for found in self.find_files() if found.kind is FileKind.ROOT}:
-                record = self._record_of_history(name, snapshot, index, read_entry)
+                record = record_of_history(self.path, name, snapshot, index, read_entry)
                 synced = roots.get(name, EMPTY_ROOT).sizes
                 if record and (version := open_if_whole(store_prefix(self.path, name), record.root, synced)):
                     stores[name] = PageStore(version, record.lineage)
@@ -220,15 +220,6 @@ class PageStores:
         prefix = store_prefix(self.path, name)
         return open_if_whole(prefix, root, root.sizes) or open_synced(prefix, root)
 
-    def _record_of_history(
-        self, name: str, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry
-    ) -> RootRecord | None:
-        """Return the content of a database's root file, if it is intact and the snapshot and the log lead to it."""
-        with storage_errors(self.path):
-            record = RootRecord.decode(read_root_file(store_prefix(self.path, name)) or b"")
-        is_usable = record is not None and _is_of_history(name, record.root.head, snapshot, index, read_entry)
-        return record if is_usable else None
-
     def _replace_stores(self, stores: dict[str, PageStore]) -> None:
         """Show these stores to the readers, and then delete all other files."""
         for store in stores.values():
@@ -251,6 +242,16 @@ def _delete_others(directory: str, needed: set[str]) -> None:
             if kind is not FileKind.ROOT and path.removesuffix(MARKER_SUFFIX) not in needed:
                 with contextlib.suppress(OSError):
                     os.unlink(path)
+
+
+def record_of_history(
+    directory: str, name: str, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry
+) -> RootRecord | None:
+    """Return the content of a database's root file, if it is intact and the snapshot and the log lead to it."""
+    with storage_errors(directory):
+        record = RootRecord.decode(read_root_file(store_prefix(directory, name)) or b"")
+    is_usable = record is not None and _is_of_history(name, record.root.head, snapshot, index, read_entry)
+    return record if is_usable else None
 
 
 def _is_of_history(name: str, head: Head, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry) -> bool:

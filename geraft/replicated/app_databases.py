@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from geraft.errors import StorageCorrupt
+from geraft.errors import StorageCorrupt, StorageError
 from geraft.replicated.space_needs import UpkeepRoom
 
 
@@ -36,6 +36,14 @@ class AppDatabases(Protocol):
         this log.
 
         read_entry: a function that returns the command of the log entry at an index; b"" if the log has no such entry.
+        """
+
+    def _geraft_snapshots_to_skip(self, state: Any, read_log: Any, *, reads_all: bool) -> Mapping[int, StorageError]:
+        """Return the errors of the newest snapshots by index, if they are damaged, and an earlier state and the log
+        can replace them. Called before the first install_snapshot(). Changes no file.
+
+        state, read_log: the StoredState of the log store, and a function like its method `read`.
+        reads_all: whether to read all pages of a snapshot whose files show no sign of damage.
         """
 
     def _geraft_write_behind(self, is_allowed: Callable[[], bool]) -> Callable[[], bool]:

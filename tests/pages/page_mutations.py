@@ -274,7 +274,7 @@ MUTATIONS = (
     Mutation(
         "a start removes a marker without reading the synced pages",
         "files/recovery.py",
-        "{} if markers else synced",
+        "{} if markers or reads_all else synced",
         "synced",
         ("test_rule_27_start_reads_the_synced_pages_of_a_marked_file",),
     ),
@@ -454,14 +454,14 @@ MUTATIONS = (
     Mutation(
         "a start keeps the unsynced blocks of a marked file",
         "files/recovery.py",
-        "root.sizes[file] > synced.get(file, 0) for file in markers",
-        "()",
+        "file in markers and size > synced.get(file, 0)",
+        "False",
         ("test_rule_34_restart_builds_on_no_block_whose_sync_has_failed",),
     ),
     Mutation(
         "a start keeps a root whose file has lost its end",
         "files/recovery.py",
-        "version.files.size_of(file) < size",
+        "files.size_of(file) < size",
         "False",
         ("test_rule_34_loss_of_unsynced_dead_blocks_prevents_no_reference",),
     ),

@@ -122,12 +122,12 @@ def take_reference(nodes: OpenedNodes, id: str = "n1") -> int:
     return index
 
 
-def cut_log(nodes: OpenedNodes) -> None:
-    """Let n1 remove the present entries. It keeps its log from the older of two snapshots on."""
-    index = take_reference(nodes)
-    write(nodes, "PRAGMA user_version = 2; PRAGMA user_version = 3")
-    take_reference(nodes)
-    wait_until("the log is cut", lambda: nodes.status().log_base_index >= index)
+def cut_log(nodes: OpenedNodes, id: str = "n1") -> None:
+    """Let a node remove the present entries. It keeps its log from the older of two snapshots on."""
+    index = take_reference(nodes, id)
+    write(nodes, "PRAGMA user_version = 2; PRAGMA user_version = 3", id)
+    take_reference(nodes, id)
+    wait_until("the log is cut", lambda: nodes.status(id).log_base_index >= index)
 
 
 @contextmanager
@@ -245,7 +245,7 @@ def test_node_repairs_a_damaged_page_by_itself(
 @pytest.mark.parametrize("id", [FOLLOWER, pytest.param(LEADER, marks=pytest.mark.long)])
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "restarted"])
 def test_node_repairs_a_deleted_directory_by_itself(three: OpenedNodes, is_running: bool, id: str) -> None:
-    take_reference(three, id)
+    cut_log(three, id)  # a whole log would rebuild the files without another node
     with repair_of(three, id):
         if not is_running:
             three.stop(id)

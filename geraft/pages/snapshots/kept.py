@@ -64,6 +64,10 @@ class KeptSnapshots:
         self._synced[index] = {} if reference is None else sizes_by_path(self._directory(), reference.roots)
         self._references[index] = reference
 
+    @property
+    def has_reference(self) -> bool:
+        return any(self._references.copy().values())
+
     def save_full(self, index: int, chunks: Iterable[bytes]) -> None:
         self._repository().save(index, chunks)
         self.note(index, None)

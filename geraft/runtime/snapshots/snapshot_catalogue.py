@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from zlib import crc32
 
@@ -158,13 +158,13 @@ class SnapshotCatalogue:
 
     def collect(self) -> None:
         """Remove all snapshots from the catalogue except the two newest readable ones. Does nothing until two are
-        readable."""
+        readable. A damaged snapshot stays until a newer one is readable, as the replay up to it may still fail."""
         with self._guard:
             kept = self._sound()[-SNAPSHOTS_KEPT:]
             others = sorted(self._recorded.keys() - set(kept)) if len(kept) == SNAPSHOTS_KEPT else []
             # A snapshot that replaces a damaged one of the same index is about to be recorded: both would be forgotten.
             busy = self._forgetting | {index for index in others if self._in_use[index] or self._may_be_recorded(index)}
-            outdated = [index for index in others if index not in busy]
+            outdated = [index for index in others if index not in busy and index < kept[-1]]
             for index in outdated:
                 del self._recorded[index]
                 self.damaged.pop(index, None)
@@ -276,12 +276,14 @@ class SnapshotCatalogue:
 
     # At the start
 
-    def recover(self, state: StoredState) -> Snapshot | None:
+    def recover(self, state: StoredState, skipped: Mapping[int, StorageError]) -> Snapshot | None:
         """Install the newest readable snapshot in the app, and return it.
 
         Return None if there is no such snapshot and the log begins at index 1. Damaged snapshots are reported, and
         snapshots without a record in the catalogue are deleted. Call this on the applier's thread before any other
         work.
+
+        skipped: the errors of the snapshots that the app has found damaged, by index.
 
         Raises StorageCorrupt if the log was compacted and no readable snapshot covers the removed entries. Raises
         StorageForeign if the snapshots belong to another app.
@@ -291,6 +293,8 @@ class SnapshotCatalogue:
             if not state.base.index <= snapshot.index <= state.last_entry.index:
                 continue
             try:
+                if snapshot.index in skipped:
+                    raise skipped[snapshot.index]
                 self._check(snapshot)
                 self._app.install_snapshot(snapshot.index)
             except StorageError as error:

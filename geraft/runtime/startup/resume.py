@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
 
 from geraft.app import RaftApp, overrides_state_hash
 from geraft.core.entries import NO_TIME
 from geraft.core.parts.app import StateCheckMode
 from geraft.core.snapshots import Snapshot
+from geraft.errors import StorageError
 from geraft.replicated.app_extras import AppExtras
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.clock_anchor import ClockAnchorFile
@@ -60,9 +61,19 @@ def restore_app(
         extras.databases._geraft_open_files(partial(_read_command, storage, state))
     if applier.resume_from_app_disk(state):
         return snapshot_manager.keep(state)
-    snapshot = snapshot_manager.recover(state)
+    snapshot = snapshot_manager.recover(state, _snapshots_to_skip(state, storage, extras))
     applier.resume_from_snapshot(snapshot)
     return snapshot
+
+
+def _snapshots_to_skip(state: StoredState, storage: RaftStorage, extras: AppExtras) -> Mapping[int, StorageError]:
+    """Return the errors of the snapshots whose damaged pages the node rebuilds from an earlier state, by index."""
+    if extras.databases is None or state.identity is None or not state.configurations:
+        return {}
+    has_other_voters = bool(state.configurations[-1][1].voter_ids - {state.identity.node_id})
+    if has_other_voters and extras.user_class is not None and extras.user_class.has_user_code:
+        return {}  # the class may have been edited since the older snapshot, so the node fetches the state instead
+    return extras.databases._geraft_snapshots_to_skip(state, partial(read_log, storage), reads_all=not has_other_voters)
 
 
 def _read_command(storage: RaftStorage, state: StoredState, index: int) -> bytes:
