@@ -15,6 +15,7 @@ from geraft.errors import StorageFailed
 from geraft.files import DiskSpace
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files import newest
+from geraft.pages.files.cleaning import CleaningBudget
 from geraft.testing.cluster import wait_until
 
 
@@ -60,15 +61,28 @@ def test_cleaning_without_writes_makes_no_file_that_is_too_large_to_copy() -> No
     with single_app() as node, patch("geraft.pages.files.appender.FILE_BLOCKS_MIN", 16):
         with patch("geraft.pages.files.store.files_to_clean", return_value=[]):
             for first in range(1, 801, 40):
-                for _ in range(5):
-                    node.commit_pages(dict.fromkeys(range(first, first + 40), page("a")))
-                    node.commit_pages(dict.fromkeys(range(1, 21), page("a")))
+                node.commit_pages(dict.fromkeys(range(first, first + 40), page("a")))
+            node.commit_pages(dict.fromkeys(range(1, 801, 2), page("b")))
         before = data_files(node.directory)
-        node.look_after_files(reserve_bytes=2**60)
-        node.app._files.stores["default"].budget.left_bytes = 10**9
+        store = node.app._files.stores["default"]
+        store.budget = CleaningBudget(is_tight=True)
+        store.clean()
         while node.app._files.write_behind():
             pass
-        assert max(path.stat().st_size for path in data_files(node.directory) - before) < 200 * PAGE_BYTES
+        blocks = [path.stat().st_size // PAGE_BYTES for path in data_files(node.directory) - before]
+        assert max(blocks) < 200 < sum(blocks)
+
+
+@pytest.mark.parametrize(("structure_bytes", "is_cleaned"), [(0, True), (10**7, False)])
+def test_rule_36_cleaning_leaves_room_for_the_references_that_end_it(structure_bytes: int, is_cleaned: bool) -> None:
+    with single_app(refers=True) as node, patch("geraft.pages.upkeep.disk_space", return_value=DiskSpace(10**7, 10**6)):
+        node.commit_pages(dict.fromkeys(range(1, 1025), page("a")))
+        (first,) = data_files(node.directory)
+        node.commit_pages(dict.fromkeys(range(1, 513), page("b")))
+        node.app._snapshots.own_bytes = structure_bytes
+        for _ in range(4):
+            node.look_after_files()
+        assert first.exists() != is_cleaned
 
 
 def test_cleaning_waits_until_the_disk_has_room_for_the_live_pages() -> None:
