@@ -224,7 +224,7 @@ class Connection(SqliteConnection):
                 raise
             try:
                 has_finished = self._lease is None or (state is WRITING and self._db.in_transaction)
-                is_ordinary = has_finished and _is_statement_error(error)
+                is_ordinary = has_finished and _is_statement_error(error) and self._file.write_error is None
             finally:
                 if not is_ordinary:
                     has_ended = keyword in COMMITS and not self._db.in_transaction  # local tables commit by themselves
@@ -256,7 +256,8 @@ class Connection(SqliteConnection):
             self._execute_own("ROLLBACK")
         file.end()
         self._forget_schema()
-        file.is_discarded, file.error = False, None
+        file.is_discarded = False
+        file.error = file.write_error = None
         self._state = FAILED if self._state is ABORTED else READY
         if lease is not None:
             self._link.release(lease)
@@ -354,6 +355,7 @@ class Connection(SqliteConnection):
         except Exception as error:
             # INSERT OR FAIL commits and raises. Any other error of SQLite after a commit comes from a local file.
             is_local_failure = self._state is COMMITTED and _is_local_failure(error)
+            is_local_failure |= self._file.write_error is not None
             if _is_statement_error(error) and self._state is not COMMITTING and not is_local_failure:
                 self._finish()
             raise
@@ -369,19 +371,19 @@ class Connection(SqliteConnection):
         return self._step(partial(start_again, self._db, step, changes))
 
     def _step(self, step: Callable[[], T]) -> T:
-        """Call `step`. If a lock or the commit has failed, raise that error, whatever SQLite has made of it."""
+        """Call `step`. If a lock, a write or the commit has failed, raise that error, whatever SQLite made of it."""
         file = self._file
         try:
             result = step()
-            if file.error is None:
+            if file.error is None and file.write_error is None:
                 return result
         except apsw.Error:
-            if file.error is None:
+            if file.error is None and file.write_error is None:
                 raise
         except BaseException:
             file.error = None
             raise
-        raise file.take_error()
+        raise file.write_error or file.take_error()
 
     def _run_nested(self, step: Callable[[], T], keyword: str) -> T:
         """Run a statement that a user-defined SQL function has issued. It uses the database version and the write
@@ -504,7 +506,7 @@ class Connection(SqliteConnection):
         file.begin_writing()
 
     def _commit(self) -> None:
-        if self._state is not WRITING or self._lease is None or not self._is_running:
+        if self._state is not WRITING or self._lease is None or not self._is_running or self._file.write_error:
             raise apsw.IOError("the transaction has ended")
         self._state, file = COMMITTING, self._file
         try:

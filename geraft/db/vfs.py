@@ -26,6 +26,7 @@ from typing import Any, Protocol
 
 import apsw
 
+from geraft.db.errors import Full
 from geraft.db.overlay import Overlay
 from geraft.db.spill import SpilledBytes, WrittenPages
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_new
@@ -119,6 +120,9 @@ class DatabaseFile(_VirtualFile):
         """The pages of the transaction; None unless it holds the write lease."""
         self.error: BaseException | None = None
         """The exception with which a lock or a commit has failed. SQLite may report another error instead, or none."""
+        self.write_error: Exception | None = None
+        """The exception with which a temporary file has failed. SQLite's rollback needs these files too, so its cache
+        may keep any part of the changes. The connection must abandon the transaction."""
         self.cached_token: bytes | None = None
         """The token that identifies the commit whose pages are in SQLite's cache; None if the cache is invalid."""
         self.needs_reset = False
@@ -294,7 +298,11 @@ class DatabaseFile(_VirtualFile):
         if not offset and data[18:20] != b"\1\1":  # the copy of a file in WAL mode would make SQLite look for a WAL
             data, self.needs_reset = data[:18] + b"\1\1" + data[20:], True
         number = offset // PAGE_BYTES + 1
-        self.written.put(number, data)
+        try:
+            self.written.put(number, data)
+        except (Full, OSError) as error:
+            self.write_error = error
+            raise
         if number > self.page_count:
             self.page_count = number
         if number == 1:
@@ -338,7 +346,11 @@ class JournalFile(_VirtualFile):
         self.xRead = self._content.read
 
     def xWrite(self, data: bytes, offset: int) -> None:
-        self._content.write(_without_super_journal(data), offset)
+        try:
+            self._content.write(_without_super_journal(data), offset)
+        except (Full, OSError) as error:
+            self._main.write_error = error
+            raise
 
     def xTruncate(self, size_bytes: int) -> None:
         self._content.size_bytes = min(size_bytes, self._content.size_bytes)

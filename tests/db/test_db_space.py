@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from click.testing import CliRunner
 import geraft
 import geraft.db
 from geraft.cli import main
+from geraft.db.spill import WrittenPages
 from geraft.errors import Refused
 from geraft.files import DiskSpace
 from geraft.pages.files.names import FileKind, find_files
@@ -108,6 +110,64 @@ def test_transaction_whose_temporary_files_do_not_fit_is_refused(
     connection.rollback()
     connection.execute("INSERT INTO t VALUES (3, 0)")
     assert connect().execute("SELECT id FROM t").fetchall() == [(1,), (3,)]
+
+
+@pytest.mark.slow
+def test_statement_raises_full_also_if_its_rollback_lacks_room(
+    connect: Callable[..., geraft.db.Connection], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def put_until_the_header(pages: WrittenPages, number: int, page: bytes) -> None:
+        if pages.get(1) is not None:
+            raise geraft.db.Full("no room")
+        put(pages, number, page)
+
+    connection = connect()
+    put = WrittenPages.put
+    with monkeypatch.context() as patches, pytest.raises(geraft.db.Full):
+        patches.setattr(WrittenPages, "put", put_until_the_header)
+        connection.execute("UPDATE t SET v = 5")
+    connection.execute("INSERT INTO t VALUES (3, 0)")
+    assert connect().execute("SELECT * FROM t").fetchall() == [(1, 0), (3, 0)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["alone", "in a transaction", "in a function"])
+def test_rule_27_nothing_of_a_transaction_is_committed_after_a_temporary_file_has_failed(
+    connect: Callable[..., geraft.db.Connection], monkeypatch: pytest.MonkeyPatch, start: str
+) -> None:
+    """The disk fills at each point of a delete. SQLite's rollback then fails too, and leaves its cache changed."""
+
+    def delete() -> None:
+        connection.execute("DELETE FROM t WHERE id % 2 = 0")
+
+    def delete_and_ignore_errors() -> None:
+        with suppress(geraft.db.Full):
+            delete()
+
+    connection = connect()
+    connection.execute("INSERT INTO t SELECT NULL, randomblob(900) FROM json_each(?)", (str([0] * 80),))
+    connection.execute("PRAGMA cache_size = 10")
+    connection.create_function("delete_rows", 0, delete_and_ignore_errors)
+    rows = connection.execute("SELECT * FROM t").fetchall()
+    for writes in range(0, 75, 5):
+        spaces = chain(repeat(DiskSpace(), writes), repeat(DiskSpace(1, 2**20)))
+        with monkeypatch.context() as patches, pytest.raises(geraft.db.Full):
+            patches.setattr("geraft.db.spill.MEMORY_BYTES_MAX", 0)
+            patches.setattr("geraft.db.spill.CHECKED_BYTES", 1)
+            patches.setattr("geraft.db.spill.disk_space", lambda path, spaces=spaces: next(spaces))
+            if start != "alone":
+                connection.execute("BEGIN IMMEDIATE")
+            if start == "in a function":
+                connection.execute("SELECT delete_rows()")
+            else:
+                delete()
+            connection.commit()
+        connection.rollback()
+        assert connection.execute("SELECT * FROM t").fetchall() == rows
+        connection.executescript("UPDATE t SET id = -id; UPDATE t SET id = -id")
+        with closing(connect()) as other:
+            assert other.execute("SELECT * FROM t").fetchall() == rows
+            assert other.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
 @pytest.mark.slow
