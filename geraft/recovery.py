@@ -94,6 +94,9 @@ def _verify(storage: RaftStorage, state: StoredState, outdated: list[int]) -> li
         repository = FileRepository(path) if is_beside else MemoryRepository()  # which creates no directory
         index, skipped = StartingPointSearch(repository, databases_path(path), state, storage.read).find(reads_all=True)
     except StorageError as error:
+        own_file = path.removesuffix("snapshots") + "data.db"  # a node of geraft.sql resumes from it
+        if os.path.isfile(own_file):
+            return [f"the state was NOT verified ({error}). The node starts only if {own_file} is whole"]
         raise RecoveryRefused(f"the state of this node can't be read ({error})") from error
     source = f"snapshot {index} and the log" if index else "the log"
     return [

@@ -26,9 +26,10 @@ from geraft.pages.files.roots import RootFile
 from geraft.recovery import inspect, recover, verify
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
 from geraft.runtime.startup.resume import _snapshots_to_skip
+from geraft.sql import Database
 from geraft.storage import SqliteStorage
 from geraft.structures import Structures
-from geraft.testing.cluster import wait_until
+from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -270,3 +271,21 @@ def test_node_with_commands_of_a_user_falls_back_only_as_the_sole_voter(copy: Pa
     extras = Mock(user_class=Mock(has_user_code=True))
     with closing(store_of(copy)) as storage:
         assert bool(_snapshots_to_skip(storage.open(), storage, extras)) == is_alone
+
+
+def test_empty_voters_of_a_recovery_do_not_prevent_the_fallback(copy: Path, cluster: StoppedCluster) -> None:
+    recover(store_of(copy), voters=cluster.members)
+    with closing(store_of(copy)) as storage:
+        assert _snapshots_to_skip(storage.open(), storage, Mock(user_class=Mock(has_user_code=True)))
+
+
+def test_node_of_geraft_sql_is_recovered_with_a_warning_without_its_snapshots(tmp_path: Path) -> None:
+    with geraft.open(tmp_path, Database, id="n1", members={"n1": free_addresses(1)[0]}, config=CONFIG) as tables:
+        for name in "ab":
+            tables.execute(f"CREATE TABLE {name} AS SELECT 1 AS value")
+            tables.node.take_snapshot()
+        wait_until("the log is cut", lambda: tables.node.status().log_base_index)
+    for path in tmp_path.glob("snapshots/*"):
+        path.unlink()
+    (warning,) = verify(store_of(tmp_path))
+    assert "NOT verified" in warning and "data.db" in warning

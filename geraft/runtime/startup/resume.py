@@ -70,7 +70,9 @@ def _snapshots_to_skip(state: StoredState, storage: RaftStorage, extras: AppExtr
     """Return the errors of the snapshots whose damaged pages the node rebuilds from an earlier state, by index."""
     if extras.databases is None or state.identity is None or not state.configurations:
         return {}
-    has_other_voters = bool(state.configurations[-1][1].voter_ids - {state.identity.node_id})
+    # The voters that a recovery has named have no store yet, so they can't help.
+    voters = state.configurations[-1][1].voters
+    has_other_voters = any(voter.store_id and voter.id != state.identity.node_id for voter in voters)
     if has_other_voters and extras.user_class is not None and extras.user_class.has_user_code:
         return {}  # the class may have been edited since the older snapshot, so the node fetches the state instead
     return extras.databases._geraft_snapshots_to_skip(state, partial(read_log, storage), reads_all=not has_other_voters)
