@@ -111,3 +111,9 @@ def test_urls_of_databases_and_brokers_show_no_secret(password: str) -> None:
     url = f"geraft://AKIA:{password}@127.0.0.1/shop"
     check_error(sqlalchemy.create_engine, url, sqlalchemy.exc.ArgumentError)
     check_error(lambda url: places.place_of(url.split(";"), {}), url)
+
+
+def test_url_that_a_command_takes_for_a_path_shows_no_secret() -> None:
+    result = CliRunner().invoke(main, ["recover", "--data-dir", "s3:/AKIA:Sesame@bucket/shop"])
+    assert result.exit_code and "bucket" in result.output
+    check_hidden(result.output)

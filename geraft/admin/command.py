@@ -92,11 +92,8 @@ class VerbGroup(click.Group):
             click.echo(error.format_message())
             exit_code = 2
         except click.ClickException as error:
-            from geraft.common.urls import without_secrets
-
             path = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx else "geraft"
-            # click repeats an argument that it does not expect.
-            message = re.sub(r"\w+://\S+", lambda url: without_secrets(url[0]), error.format_message())
+            message = _hide_secrets(error.format_message())
             click.echo(f"{path}: {one_line(message)} (see {path} --help)", err=True)
             exit_code = 2 if isinstance(error, click.UsageError) else 1
         except (click.Abort, KeyboardInterrupt):
@@ -109,7 +106,7 @@ class VerbGroup(click.Group):
             message = one_line(error) or type(error).__name__
             if isinstance(error, Unreachable) and error.is_of_all_servers:
                 message += ". Does a node run there? --seeds names others"
-            click.echo(f"geraft: {message}", err=True)
+            click.echo(f"geraft: {_hide_secrets(message)}", err=True)
             exit_code = 1
         sys.exit(exit_code if isinstance(exit_code, int) else 0)
 
@@ -120,6 +117,13 @@ class VerbGroup(click.Group):
         if ours in self.commands and self.get_command(context, args[0]) is None:
             context.fail(f"No such command {args[0]!r}: it is called {ours!r} here.")
         return super().resolve_command(context, args)
+
+
+def _hide_secrets(message: str) -> str:
+    """Errors repeat an unexpected argument, and a URL that was taken for a path, which has lost one slash."""
+    from geraft.common.urls import without_secrets
+
+    return re.sub(r"\w+:/\S+", lambda url: without_secrets(url[0]), message)
 
 
 class LazyCommands(MutableMapping[str, click.Command]):
