@@ -269,7 +269,7 @@ class ProcessHealth:
     starved: bool = False
     needs_exclusive_lease: bool = False
     unreachable_leader: str = ""
-    disk_space: tuple[int, int, int, int] = (0, 0, 0, 0)
+    disk_space: tuple[int, int, int, int, int] = (0, 0, 0, 0, 0)
 
 
 @frozen_dataclass

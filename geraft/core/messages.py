@@ -184,7 +184,7 @@ class HeartbeatReply(RaftMessage):
     state_hashes: tuple[StateHash, ...] = ()
     state_wanted_from: int = 0
     cannot_call: bool = False
-    disk_space: tuple[int, int, int, int] = (0, 0, 0, 0)
+    disk_space: tuple[int, int, int, int, int] = (0, 0, 0, 0, 0)
     lease_asked_us: int = 0
 
 

@@ -72,7 +72,7 @@ class FollowerProgress:
         self.priority = 0  # by its last reply
         self.starved = False  # by its last reply
         self.cannot_call = False  # by its last reply
-        self.disk_space = 0, 0, 0, 0  # by its last reply
+        self.disk_space = 0, 0, 0, 0, 0  # by its last reply
         self.offered: Snapshot | None = None
 
     def is_ready(self, commit_index: int) -> bool:

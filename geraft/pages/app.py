@@ -447,7 +447,7 @@ class DatabasesApp(TimedAppAdapter):
             raise SnapshotFailed("the node is still replaying the commits of its databases after its start")
         if not self._databases:
             make_chunks = self.begin_chunks(snapshot_index)
-            return lambda: self._snapshots.save_full(snapshot_index, make_chunks())
+            return lambda: self._snapshots.save_full(snapshot_index, self._snapshots.count_own(make_chunks()))
         self._files.check_none_is_lost()
         state = encode_state(self._databases)
         versions = self._versions()
@@ -460,7 +460,8 @@ class DatabasesApp(TimedAppAdapter):
             )
         self._upkeep.note_full_snapshot()
         return lambda: self._snapshots.save_full(
-            snapshot_index, chain(encode_start(state, make_structures()), encode_pages(versions))
+            snapshot_index,
+            chain(self._snapshots.count_own(encode_start(state, make_structures())), encode_pages(versions)),
         )
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
@@ -489,6 +490,7 @@ class DatabasesApp(TimedAppAdapter):
     def install_snapshot(self, snapshot_index: int | None) -> None:
         reference, chunks = split_reference(() if snapshot_index is None else super().open_snapshot(snapshot_index))
         snapshot = decode_snapshot(chunks)
+        self._snapshots.own_bytes = sum(map(len, snapshot.pieces))
         if snapshot_index is None:
             super().install_snapshot(None)
         else:  # first, as the structures reject the snapshot of another class before a file is changed

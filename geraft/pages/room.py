@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files.appender import file_blocks
-from geraft.pages.files.cleaning import TIGHT_DEAD_SHARE_MAX, cost_bytes
+from geraft.pages.files.cleaning import TIGHT_DEAD_SHARE_MAX, cost_bytes, tight_active_dead_blocks
 from geraft.pages.files.store import PageStore
 from geraft.replicated.space_needs import UpkeepRoom
 from geraft.storage.snapshot_repositories import CHUNK_BYTES
@@ -19,7 +19,7 @@ SNAPSHOTS_KEPT = 2
 def room_for_cleaning(stores: Iterable[PageStore]) -> UpkeepRoom:
     """Return the room that the page stores need. Any thread.
 
-    The working room holds a copy of the fullest file of each store. The planned room holds that twice, so that writes
+    The working room holds a copy of the fullest file of all stores. The planned room holds that twice, so that writes
     go on while a file is copied. It also holds the dead blocks that may yet arise before cleaning is due.
     """
     working_bytes = 0
@@ -31,8 +31,8 @@ def room_for_cleaning(stores: Iterable[PageStore]) -> UpkeepRoom:
         live_blocks = live.total()
         complete_blocks = file_blocks(live_blocks)
         fullest_blocks = max([min(complete_blocks, live_blocks), *live.values()])
-        working_bytes += cost_bytes(fullest_blocks, live_blocks)
-        tolerated_blocks = int(TIGHT_DEAD_SHARE_MAX * live_blocks) + complete_blocks  # the active file is not cleaned
+        working_bytes = max(working_bytes, cost_bytes(fullest_blocks, live_blocks))
+        tolerated_blocks = int(TIGHT_DEAD_SHARE_MAX * live_blocks) + tight_active_dead_blocks(live_blocks)
         future_dead_blocks += max(live_blocks + tolerated_blocks - store.stored_blocks, 0)
     return UpkeepRoom(working_bytes, 2 * working_bytes + future_dead_blocks * PAGE_BYTES)
 

@@ -17,8 +17,8 @@ from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
 
 COUNTS = struct.Struct(">28xI4xI")
 SHRUNK_SHARE = 3 / 4
-"""A transaction that shrinks its database to this share frees more than it takes, as a drop or a VACUUM does. It may
-use the room for upkeep."""
+"""A small transaction that shrinks its database to this share frees more than it takes, as a drop does. It may use the
+room for upkeep. So may a large one that shrinks it at all, because that starts only with room for two copies."""
 ADDING_METHODS = frozenset(
     [
         "change_and_put",
@@ -92,8 +92,8 @@ class SpaceUse:
             return REMOVES
         if counts is None:
             return self._of_staged.get(name, CHANGES)
-        need = self._of_staged[name] = self._judge(name, *counts)
         growth = counts[0] - self._state_of(name).head.page_count
+        need = self._of_staged[name] = REMOVES if growth < 0 else self._judge(name, *counts)
         return need._replace(size_bytes=PAGE_BYTES * (counts[0] if growth < 0 else growth))  # VACUUM sends all pages
 
     def _judge(self, name: str, page_count: int, free_pages: int) -> SpaceNeed:

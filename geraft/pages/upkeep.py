@@ -57,26 +57,23 @@ class FileUpkeep:
             return UpkeepRoom()
         cleaning = room_for_cleaning(stores)
         snapshot_bytes = self._room_for_snapshots()
-        return UpkeepRoom(cleaning.working_bytes + snapshot_bytes, cleaning.planned_bytes + snapshot_bytes)
+        return UpkeepRoom(
+            cleaning.working_bytes + snapshot_bytes, cleaning.planned_bytes + snapshot_bytes, snapshot_bytes
+        )
 
     def _room_for_snapshots(self) -> int:
         if not self._snapshots_path:
             return 0
         sizes = snapshot_sizes(self._snapshots_path)
-        size_bytes = self._snapshot_bytes()
-        if not self._may_refer:  # the last snapshot also has the structures
-            size_bytes = max([size_bytes, *sizes[:SNAPSHOTS_KEPT][-1:]])
-        return room_for_snapshots(size_bytes, sizes, self._space.reserve_bytes)
+        return room_for_snapshots(self._snapshot_bytes(), sizes, self._space.reserve_bytes)
 
     def _snapshot_bytes(self) -> int:
-        """Return the size of the next reference, or of the pages in the next full snapshot."""
-        if self._may_refer:
-            return self._snapshots.own_bytes
-        stores = self._files.stores.copy().values()
-        return sum(store.future_page_count for store in stores) * (HEAD.size + PAGE_BYTES)
+        """Return the size of a snapshot after the present transactions, if the structures keep their size."""
+        stores = () if self._may_refer else self._files.stores.copy().values()
+        return self._snapshots.own_bytes + sum(store.future_page_count for store in stores) * (HEAD.size + PAGE_BYTES)
 
     def plan(self, *, may_refer: bool = True, reserve_bytes: int = 0) -> None:
-        """Renew the budget of cleaning: the space that no write needs, or else one file of each store at a time.
+        """Renew the budget of cleaning: the space that no write needs, or else that of one file at a time.
 
         may_refer: whether the next snapshot would be a reference.
         reserve_bytes: Config.disk_reserve_bytes.
@@ -186,7 +183,9 @@ class FileUpkeep:
         is_log_long = log_bytes >= (self._space.reserve_bytes + size_bytes) / 8
         if self._may_refer or not self._snapshots_path:
             return is_log_long
-        has_outdated_pages = self._plain_snapshots < SNAPSHOTS_KEPT and not self._has_staged_pages()
+        if self._has_staged_pages():  # they would only move from the log to the snapshot
+            return False
+        has_outdated_pages = self._plain_snapshots < SNAPSHOTS_KEPT
         return (is_log_long or has_outdated_pages) and self._space.has_room(size_bytes)
 
 

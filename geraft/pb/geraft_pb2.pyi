@@ -1416,6 +1416,7 @@ class HeartbeatRep(_message.Message):
     LEASE_ASKED_US_FIELD_NUMBER: _builtins.int
     DISK_WORKING_BYTES_FIELD_NUMBER: _builtins.int
     DISK_PLANNED_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_SNAPSHOT_BYTES_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Copied from the request."""
     last_applied: _builtins.int
@@ -1448,8 +1449,9 @@ class HeartbeatRep(_message.Message):
     0 if the sender wants no read lease, and holds none.
     """
     disk_working_bytes: _builtins.int
-    """The room for the upkeep of databases: the part that their changes must leave, and all that growth must leave."""
+    """The room for the upkeep of databases: what their changes, what growth, and what other changes must leave."""
     disk_planned_bytes: _builtins.int
+    disk_snapshot_bytes: _builtins.int
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1476,10 +1478,11 @@ class HeartbeatRep(_message.Message):
         lease_asked_us: _builtins.int = ...,
         disk_working_bytes: _builtins.int = ...,
         disk_planned_bytes: _builtins.int = ...,
+        disk_snapshot_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_snapshot_bytes", b"disk_snapshot_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

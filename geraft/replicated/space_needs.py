@@ -30,10 +30,12 @@ class UpkeepRoom(NamedTuple):
     working_bytes: the room without which the node can free no space. Each change of a database must leave it.
     planned_bytes: the room with which the present data can be changed for ever. Each growth must leave it. It includes
     the working room.
+    snapshot_bytes: the part of the working room that snapshots need. Changes of other data must leave it.
     """
 
     working_bytes: int = 0
     planned_bytes: int = 0
+    snapshot_bytes: int = 0
 
 
 ADDS = SpaceNeed(1.0)

@@ -17,7 +17,7 @@ from geraft.core.raft import Raft
 from geraft.errors import DiskFull
 from geraft.files import DiskSpace, disk_space
 from geraft.replicated.app_extras import AppExtras
-from geraft.replicated.space_needs import ADDS, REMOVES, SpaceNeed, UpkeepRoom
+from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed, UpkeepRoom
 from geraft.threads.waiters import fail
 
 log = Logger(__name__)
@@ -44,6 +44,7 @@ class DiskReport(NamedTuple):
     reserve_bytes: int = 0
     working_bytes: int = 0
     planned_bytes: int = 0
+    snapshot_bytes: int = 0
 
     @property
     def space(self) -> DiskSpace:
@@ -62,6 +63,8 @@ class DiskReport(NamedTuple):
             kept_bytes += self.planned_bytes
         elif need.needs_upkeep:
             kept_bytes += self.working_bytes
+        elif need.reserve_share == CHANGES.reserve_share:
+            kept_bytes += self.snapshot_bytes
         taken_bytes = max(wanted_bytes - self.reserve_bytes * SLACK_SHARE, 0)
         return not self.reserve_bytes or self.free_bytes >= kept_bytes + taken_bytes
 
@@ -141,7 +144,7 @@ class DiskReserve:
         size_bytes = sum([len(call.message) for call in calls])
         wanted_bytes = COPIES * (pending_bytes + size_bytes)
         if size_bytes <= SMALL_BYTES and all(
-            free >= reserve + planned + wanted_bytes or not reserve for free, reserve, _, planned in figures.values()
+            free >= reserve + planned + wanted_bytes or not reserve for free, reserve, _, planned, _ in figures.values()
         ):
             return calls
         reports = {id: DiskReport(*figures[id]) for id in figures.keys() & raft.configuration.voter_ids}
@@ -156,11 +159,18 @@ class DiskReserve:
             need = self._need_of(call.message) if call.kind in (CallKind.APPLY, CallKind.COMMIT) else REMOVES
             if full := lacking(need, COPIES * (pending_bytes + max(need.size_bytes, len(call.message)))):
                 where = "; ".join(f"on {id}, {reports[id].space}" for id in full)
-                large = f" for a transaction of {need.size_bytes / 1e6:.0f} MB" if need.size_bytes else ""
-                fail([call], DiskFull(f"database or disk is full{large}: {where}. Delete data, or add space"))
+                fail([call], _refusal(need, where))
             else:
                 fitting.append(call)
                 pending_bytes += len(call.message)
         if len(fitting) < len(calls) or any(report.space.is_low for report in reports.values()):
             self.has_met_shortage = not lacking(EMPTY_ENTRY)
         return fitting
+
+
+def _refusal(need: SpaceNeed, where: str) -> DiskFull:
+    large = f" for a transaction of {need.size_bytes / 1e6:.0f} MB" if need.size_bytes else ""
+    advice = "Delete data, or add space"
+    if need.reserve_share == REMOVES.reserve_share:
+        advice = 'Delete less at a time, or add space. "Disk full" in docs/storage.md has further ways'
+    return DiskFull(f"database or disk is full{large}: {where}. {advice}")

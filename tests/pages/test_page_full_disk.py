@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import pytest
 from page_model_node import DIRECTORY
-from single_app import NAME, SingleApp, encode_pages, read_pages, token
+from single_app import NAME, SingleApp, encode_pages, read_pages, single_app, token
 
 from geraft.files import DiskSpace
 from geraft.pages.commands import COMMIT_HEAD, Kind, encode_request
@@ -182,3 +182,28 @@ def test_rule_36_drop_may_use_the_room_for_upkeep() -> None:
         disk.expected[NAME] = {1: bytes(PAGE_BYTES)}
         drop = COMMIT_HEAD.pack(head.version, head.token, 1, 0) + encode_pages(disk.expected[NAME])
         assert disk._propose(Kind.COMMIT, NAME, drop) and disk.grow(NAME)
+
+
+def test_small_databases_need_little_room_and_keep_few_dead_blocks_on_a_tight_disk() -> None:
+    with single_app(refers=True) as node:
+        for name in "abcdefgh":
+            node.commit_pages({1: bytes(PAGE_BYTES)}, name=name)
+        assert node.app._geraft_upkeep_room().planned_bytes < 5 * 10**6
+        for _ in range(100):
+            node.commit_pages({1: bytes(PAGE_BYTES)}, name="a")
+        for _ in range(4):
+            node.look_after_files(reserve_bytes=2**60)
+        assert node.app._files.stores["a"].stored_blocks < 10
+
+
+def test_full_snapshot_with_staged_pages_does_not_enlarge_the_room() -> None:
+    pages = dict.fromkeys(range(1, 101), bytes(PAGE_BYTES))
+    with single_app() as node:
+        node.commit_pages(pages)
+        node.look_after_files()
+        before_bytes = node.app._geraft_upkeep_room().snapshot_bytes
+        node.write(Kind.ACQUIRE, "w")
+        node.write(Kind.STAGE, "w", encode_pages(pages))
+        assert not node.look_after_files(reserve_bytes=2**60, log_bytes=2**60).wants_snapshot
+        node.take_snapshot()
+        assert node.app._geraft_upkeep_room().snapshot_bytes < before_bytes

@@ -168,6 +168,12 @@ def test_rule_36_leader_keeps_the_room_of_its_followers_and_gives_them_entries(t
             return True
         return False
 
+    def is_cache_refused() -> bool:
+        with suppress(DiskFull):
+            leader.cache("pages").set("key", 1)
+            return False
+        return True
+
     def set_room(room: UpkeepRoom) -> None:
         for follower in stores.values():
             follower.node.raft_node._runtime.parts.app._geraft_upkeep_room = lambda: room
@@ -186,7 +192,10 @@ def test_rule_36_leader_keeps_the_room_of_its_followers_and_gives_them_entries(t
         assert not is_refused(change)
         set_room(UpkeepRoom(2**60, 2**60))
         wait_until("changes are refused", lambda: is_refused(change))
-        leader.cache("pages").set("key", 1)
+        assert not is_cache_refused()
+        set_room(UpkeepRoom(2**60, 2**60, 2**60))
+        wait_until("caches leave the room of snapshots", is_cache_refused)
+        leader.cache("pages").clear()
         index = leader.node.status().commit_index
         wait_until("empty entries follow", lambda: leader.node.status().commit_index > index + 8)
         for follower in stores.values():

@@ -17,7 +17,7 @@ class ProcessState:
         self.starved_since_seconds: float | None = None  # None while the process is not starved
         self.needs_exclusive_lease = False
         self.unreachable_leader = ""
-        self.disk_space = 0, 0, 0, 0
+        self.disk_space = 0, 0, 0, 0, 0
         self.is_leaving = False  # the process stops, and first applies the commands in its log (leaving.py); stays set
 
     def update(self, health: ProcessHealth, now_seconds: float) -> None:

@@ -91,8 +91,11 @@ class Appender:
 
     def end_file_if_complete(self, live_blocks: int) -> None:
         if self.active and self.sizes[self.active] >= file_blocks(live_blocks):
-            self.active = 0
-            self._active_file = None
+            self.end_file()
+
+    def end_file(self) -> None:
+        self.active = 0
+        self._active_file = None
 
     def close_unused(self, *maps: CountedMap) -> bool:
         """Close the files that are not active and that none of the maps needs. Return whether there were any."""

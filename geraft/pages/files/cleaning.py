@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from geraft.pages.deltas import PAGE_BYTES
-from geraft.pages.files.appender import Appender, file_blocks
+from geraft.pages.files.appender import FILE_SHARE, Appender, file_blocks
 from geraft.pages.files.page_map import FANOUT, CountedMap, file_of, pages_of
 
 DEAD_SHARE_MAX = 0.3
@@ -55,6 +55,14 @@ def cost_bytes(moved_blocks: int, live_blocks: int) -> int:
     """Return the space that emptying a file takes: its live blocks, their leaves, and the upper nodes of each step."""
     nodes = min(moved_blocks, live_blocks // 200) + moved_blocks // 64
     return (moved_blocks + nodes) * PAGE_BYTES
+
+
+def tight_active_dead_blocks(live_blocks: int) -> int:
+    """Return the number of dead blocks at which the active file ends on a tight disk, so that it can be emptied.
+
+    Otherwise each of many small databases would keep a whole file of dead blocks.
+    """
+    return max(live_blocks, file_blocks(0)) // FILE_SHARE
 
 
 def files_to_clean(appender: Appender, live: Counter[int], *, is_tight: bool) -> list[int]:

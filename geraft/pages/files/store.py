@@ -13,7 +13,15 @@ from geraft.errors import StorageError
 from geraft.files import disk_space, wait_for_disk
 from geraft.pages.deltas import EMPTY_PAGE, WHOLE, Delta
 from geraft.pages.files.appender import Appender
-from geraft.pages.files.cleaning import STEP_BLOCKS, Cleaning, CleaningBudget, clean_step, cost_bytes, files_to_clean
+from geraft.pages.files.cleaning import (
+    STEP_BLOCKS,
+    Cleaning,
+    CleaningBudget,
+    clean_step,
+    cost_bytes,
+    files_to_clean,
+    tight_active_dead_blocks,
+)
 from geraft.pages.files.names import data_path
 from geraft.pages.files.open_files import NO_ENTRY, OpenFiles, storage_errors
 from geraft.pages.files.page_map import EMPTY_MAP, CountedMap
@@ -198,7 +206,13 @@ class PageStore:
         self._pages = pages
 
     def _end_file_if_complete(self) -> None:
-        self._appender.end_file_if_complete(self._pages.live.total() + self._staged.live.total())
+        appender = self._appender
+        live = self.live
+        appender.end_file_if_complete(live.total())
+        if self.budget.is_tight and appender.active:
+            dead_blocks = appender.sizes[appender.active] - live[appender.active]
+            if dead_blocks > tight_active_dead_blocks(live.total()):
+                appender.end_file()
 
     def _close_unused(self) -> None:
         if self._appender.close_unused(self._pages, self._staged):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 
 from geraft.common.platform import sync_file
@@ -43,7 +43,7 @@ class KeptSnapshots:
         self._pending: list[weakref.ref[PendingReference]] = []
         self._measures = PageMeasures()
         self.own_bytes = 0
-        """The size of the reference that was measured last, without its pages."""
+        """The size of the snapshot that was made, installed or measured last, without its pages."""
 
     def load(self, files: list[FoundFile]) -> None:
         """Read the headers of the stored snapshots, unless that was done. On the applier's thread.
@@ -71,6 +71,14 @@ class KeptSnapshots:
     def save_full(self, index: int, chunks: Iterable[bytes]) -> None:
         self._repository().save(index, chunks)
         self.note(index, None)
+
+    def count_own(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the chunks of a full snapshot up to its pages, and then note their size."""
+        size_bytes = 0
+        for chunk in chunks:
+            size_bytes += len(chunk)
+            yield chunk
+        self.own_bytes = size_bytes
 
     def begin_reference(self, versions: Mapping[str, Version]) -> PendingReference:
         """Keep the files of the versions for `save_reference`. On the applier's thread."""
