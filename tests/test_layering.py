@@ -60,7 +60,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "replicated.state_hash": {"replicated.layered_dict"},
     "replicated.costly_commands": set(),
     "replicated.user_class": set(),
-    "replicated.app_databases": {"errors", "replicated.space_needs"},
+    "replicated.app_databases": {"errors", "replicated.pending_entries", "replicated.space_needs"},
     "replicated.app_extras": {
         "app",
         "replicated.app_databases",
@@ -89,6 +89,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "common.environment": {"errors"},
     "config": {"common.environment", "errors"},
     "replicated.encoding": {"common.versions", "errors", "names", "pb", *CORE_TYPES},
+    "replicated.pending_entries": {"app"},
     "replicated.query_time": {"app"},
     "replicated.applied_time": {"app", "core.entries", "pb"},
     "feeds": {"app", "calls.requests", "common.lazy", "common.logs", "errors", "feeds", "names", "pb", "threads"},
@@ -261,6 +262,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "pages.app": {
         *("app", "errors", "names", "objects.app", "pages", "runtime.loop.lease_handler", "runtime.reports.status"),
         *("common.versions", "files", "replicated.app_databases", "replicated.app_extras", "simple"),
+        "replicated.pending_entries",
         "replicated.query_time",
         "replicated.space_needs",
         "storage.base",
@@ -301,6 +303,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "frameworks": {
         *("calls", "client", "common.logs", "errors", "frameworks", "node", "security", "sites", "structures"),
         *("files", "opening", "storage.outcome_record", "threads", "web"),
+        *("objects.calls", "objects.values", "storage.lease_file"),
     },
     "doctor.page_read": {"calls", "client", "db.probe", "errors", "runtime.reports.status", "threads"},
     "db.probe": {"calls.readiness_read", "db", "errors"},
@@ -320,6 +323,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "words": {"kv", "names", "objects", "pages.commands", "sql"},
     "objects": {
         "app",
+        "replicated.pending_entries",
         "calls.pending",
         "calls.requests",
         "common.lazy",
@@ -342,6 +346,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads.per_process",
     },
     "structures": {
+        "app",
         "client.outages",
         "client.retry",
         "common.lazy",
@@ -353,6 +358,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "pages.app",
         "replicated.background_work",
         "replicated.layered_dict",
+        "replicated.pending_entries",
         "replicated.query_time",
         "replicated.seeded_dict",
         "replicated.state_hash",

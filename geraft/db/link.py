@@ -47,6 +47,7 @@ from geraft.errors import (
     StorageError,
 )
 from geraft.names import printable
+from geraft.node.lease_path import lease_path_of
 from geraft.node.opened_node import OpenedNode
 from geraft.node.raft_node import RaftNode
 from geraft.objects.replicated import ReplicatedObject
@@ -135,7 +136,7 @@ class DatabaseLink:
         self._seen = 0, 0, 0
         """Generation, version and entry index of the newest version that this process has learnt of."""
         self._leased_version = LeasedVersion(
-            _lease_path_of(node),
+            lease_path_of(node),
             partial(self._ask_for_version, consistency="lease"),
             lambda head: self._see(self._seen[0], head.version, head.entry_index),
         )
@@ -516,10 +517,6 @@ def translating_errors() -> Iterator[None]:
         if isinstance(error, NothingHappened | OutcomeUnknown | AnswerLost | StorageError):
             raise Unavailable(f"the database is not available: {error}") from error
         raise sqlite3.OperationalError(str(error)) from error
-
-
-def _lease_path_of(node: OpenedNode | RaftNode) -> str:
-    return (node._storage if isinstance(node, OpenedNode) else node._runtime.parts.storage).lease_path
 
 
 def _directory_of(node: OpenedNode | RaftNode) -> str:

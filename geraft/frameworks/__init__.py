@@ -3,5 +3,7 @@
 site_store    opens the replicated object of a site, and applies the site's options for calls
 own_class     keeps the settings alone from opening the directory of a site's own class
 first_leader  the wait of a starting process for the other machines
+cache_reader  chooses how a site reads its cache
+kept_values   the values of a cache that a process reads again without a message
 site_cache    the writes of a site's cache: values that are too large, counters, and the warning about a full cache
 """

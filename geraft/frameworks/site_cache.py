@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge, GeraftError
+from geraft.frameworks.cache_reader import CacheReader
 from geraft.security.signed_pickles import begin_of
 from geraft.structures import Cache, Structures
 from geraft.structures.base.repeated_writes import with_repeated_writes
@@ -28,6 +30,8 @@ def log_too_large(key: str, error: CommandTooLarge) -> None:
 class SiteCache(Cache[Any]):
     """A cache whose writes are applied exactly once, so that callers notice the loss of a machine only as a pause.
 
+    With the consistency "lease", the process keeps the values that it has read (kept_values.py).
+
     limit_setting: the name of the framework's setting for maxsize, for the warning about a full cache.
     on_too_large: a function that gets the key of each value that is too large to be stored. It may raise the error.
     """
@@ -47,6 +51,31 @@ class SiteCache(Cache[Any]):
         self._on_too_large = on_too_large
         self._unchecked_items = 0
         self._has_warned = False
+        self._reader = CacheReader(store, name)
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        found = self._reader.read_kept((key,))
+        return super().get(key, default) if found is None else found[0].get(key, default)
+
+    def get_many(self, keys: Iterable[Any]) -> dict[Any, Any]:
+        keys = list(keys)
+        found = self._reader.read_kept(keys)
+        return super().get_many(keys) if found is None else found[0]
+
+    def look_up(self, keys: Iterable[Any]) -> tuple[dict[Any, Any], int | None]:
+        """Return the values of the keys that exist, and the count of deletions in all caches at that moment.
+
+        The count is None below feature level 6, and for keys that are not text.
+        """
+        keys = list(keys)
+        return self._reader.look_up(keys) or (super().get_many(keys), None)
+
+    def ttl_seconds(self, key: Any) -> float | None:
+        found = self._reader.read_kept((key,))
+        if found is None:
+            return super().ttl_seconds(key)
+        values, _, left_seconds = found
+        return left_seconds if values and left_seconds < math.inf else None
 
     def replace(self, items: Mapping[str, Any], ttl_seconds: float | None) -> list[str]:
         """Set the keys. Return those whose values are too large; their outdated values are deleted."""

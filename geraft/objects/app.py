@@ -32,6 +32,7 @@ from geraft.objects.state_machine.user_class import UserClassChecks
 from geraft.objects.user_code import UserCode
 from geraft.objects.values import ClassMismatch, Malformed
 from geraft.replicated.app_extras import AppExtras, OffersExtras
+from geraft.replicated.pending_entries import PendingEntries, passed_entries
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
 from geraft.simple import SimpleRaftApp
@@ -255,6 +256,32 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             if self._carried.unplaced:
                 self._carried.place()
             return self._dispatcher.run_query(request)
+
+    def _geraft_read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
+        """Answer like process_read; None if a pending entry may change the answer.
+
+        The lock is not taken if one of the entries runs a user's code, which may hang.
+        """
+        live = self._live
+        try:
+            changes = pending.decoded(self._changes_of)
+            queries = self._methods.calls_in(request, "query")
+        except (Malformed, ClassMismatch):
+            return None
+        if changes is None or len(queries) != 1:
+            return None
+        with live.lock:
+            if live.is_half_changed or changes.may_affect(live.state, *queries[0]):
+                return None
+            token = passed_entries.set((pending, changes))
+            try:
+                return self._dispatcher.run_query(request)
+            finally:
+                passed_entries.reset(token)
+
+    def _changes_of(self, pending: PendingEntries) -> Any:
+        calls = (call for command in pending.commands for call in self._methods.calls_in(command, "command"))
+        return self.kind._geraft_changes_of(calls, pending.times)
 
     def keys_of(self, request: bytes, is_command: bool) -> list[Key] | None:
         """Return the keys that a call accesses, for the rules of geraft.rights; None if the class defines none."""

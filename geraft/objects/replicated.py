@@ -196,6 +196,11 @@ class ReplicatedObject:
         """Return the feature level that a call with all parameters of the method needs; 1 for the methods of users."""
         return 1
 
+    @classmethod
+    def _geraft_changes_of(cls, calls: Any, times: Any) -> Any:
+        """Return the PendingChanges of calls at these log times; None if the calls may change anything."""
+        return None
+
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
         """Raise Refused for a call that must not run on this state.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -12,7 +11,6 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from geraft.app import LogTime, MakeSnapshot
-from geraft.common.time_limits import time_limits
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt, StorageError
 from geraft.files import wait_for_disk
@@ -22,6 +20,7 @@ from geraft.pages.commands import (
     DESCRIPTION_BYTES_MAX,
     LEASE_SECONDS,
     MARK,
+    NO_TOKEN,
     QUEUE_LEVEL,
     TOKEN_BYTES,
     WRITERS_MAX,
@@ -47,6 +46,7 @@ from geraft.pages.state import DatabaseState, Head, Writer
 from geraft.pages.upkeep import FileUpkeep
 from geraft.replicated.app_databases import FileNeeds
 from geraft.replicated.app_extras import AppExtras, extras_of
+from geraft.replicated.pending_entries import PendingEntries
 from geraft.replicated.query_time import last_entry_age
 from geraft.replicated.space_needs import UpkeepRoom
 from geraft.runtime.reports.status import DatabaseStatus
@@ -105,8 +105,6 @@ class DatabasesApp(TimedAppAdapter):
         self._wall_clock: Callable[[], float] = float
         self._last_applied: tuple[LogTime | None, float] = None, 0.0
         """The log time of the last entry, and the node's wall clock when it applied that entry."""
-        self._overdue_at = math.inf
-        """The time of that clock before which no deadline is overdue, so that queries need not check any."""
         self._has_shrunk = False
         self._freeing_times: list[float] = []
         self._databases: dict[str, DatabaseState] = {}
@@ -225,10 +223,7 @@ class DatabasesApp(TimedAppAdapter):
 
     def process_read(self, request: bytes) -> bytes:
         if not request.startswith(MARK):
-            if self._wall_clock() < self._overdue_at:
-                return self.app.process_read(request)
-            time, applied_at = self._last_applied
-            token = last_entry_age.set((time, self._wall_clock() - applied_at))
+            token = last_entry_age.set(self._last_entry_age())
             try:
                 return self.app.process_read(request)
             finally:
@@ -237,6 +232,26 @@ class DatabasesApp(TimedAppAdapter):
             return self._reply(decode_request(request), is_accepted=False)
         except ValueError as error:
             raise ReadFailed(f"this is not a query of a database: {error}") from None
+
+    def _geraft_read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
+        if not request.startswith(MARK):
+            token = last_entry_age.set(self._last_entry_age())
+            try:
+                return self.app._geraft_read_past(request, pending.decoded(_without_databases))
+            finally:
+                last_entry_age.reset(token)
+        try:
+            asked = decode_request(request)
+            names = pending.decoded(_names_of_databases)
+        except ValueError:
+            return None
+        if asked.name in names or asked.token != NO_TOKEN:  # the place of a writer also changes with time
+            return None
+        return self._reply(asked, is_accepted=False)
+
+    def _last_entry_age(self) -> tuple[LogTime | None, float]:
+        time, applied_at = self._last_applied
+        return time, self._wall_clock() - applied_at
 
     def _reply(self, request: Request, *, is_accepted: bool) -> bytes:
         context = self.app.context
@@ -338,17 +353,12 @@ class DatabasesApp(TimedAppAdapter):
         self.app.time_passed(time, entry_index)
         if applied_at := self._wall_clock():  # 0 until the node has set its clock
             self._last_applied = time, applied_at
-            self._overdue_at = applied_at + time_limits.member_expiry_seconds
 
     def _geraft_use_wall_clock(self, wall_clock: Callable[[], float]) -> None:
         self._wall_clock = wall_clock
 
     def next_deadline(self) -> float | None:
         deadline = self.app.next_deadline()
-        time, applied_at = self._last_applied
-        if time is not None:
-            left_seconds = math.inf if deadline is None else deadline - time.elapsed_seconds
-            self._overdue_at = applied_at + left_seconds + time_limits.member_expiry_seconds
         if self._freeing_times and (deadline is None or self._freeing_times[0] < deadline):
             deadline = self._freeing_times[0]
         for database in self._databases.values():
@@ -504,3 +514,13 @@ class DatabasesApp(TimedAppAdapter):
         self._read_entry = None
         self._databases = snapshot.databases
         wait_for_disk(self._upkeep.plan)  # the replay of the log cleans before the first regular turn
+
+
+def _names_of_databases(pending: PendingEntries) -> set[str]:
+    """Return the names of the databases that the entries may change. Raises ValueError."""
+    return {decode_request(command).name for command in pending.commands if command.startswith(MARK)}
+
+
+def _without_databases(pending: PendingEntries) -> PendingEntries:
+    commands = [command for command in pending.commands if not command.startswith(MARK)]
+    return PendingEntries(commands, pending.times, pending.last_index, pending.run)

@@ -5,6 +5,7 @@ cluster_state.py     geraft's own replicated state: sessions, log time, feeds, a
 sessions.py          client sessions, whose writes are applied exactly once
 applied_time.py      log time as apps see it
 query_time.py        the time since the last entry, for queries of caches
+pending_entries.py   the entries that a lease read may pass
 state_hash.py        a hash of the state that is updated with each change
 layered_dict.py      a dict that commands change while a snapshot reads its earlier content
 seeded_dict.py       a dict that no choice of keys makes slow

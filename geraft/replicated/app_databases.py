@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from geraft.errors import StorageCorrupt, StorageError
+from geraft.replicated.pending_entries import PendingEntries
 from geraft.replicated.space_needs import UpkeepRoom
 
 
@@ -80,6 +81,9 @@ class AppDatabases(Protocol):
 
     def _geraft_may_change_databases(self, command: bytes) -> bool:
         """Return False if the command of a log entry, of any kind, certainly changes no database. Any thread."""
+
+    def _geraft_read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
+        """Answer like process_read, and on the same threads; None if a pending entry may change the answer."""
 
     def _geraft_close_files(self) -> None:
         """Close the files. Called when the node stops."""

@@ -14,5 +14,5 @@ from geraft.app import LogTime
 last_entry_age: ContextVar[tuple[LogTime | None, float] | None] = ContextVar("last_entry_age", default=None)
 """The log time of the last entry, and the seconds since the node applied it.
 
-A node sets it while it runs a query, if a deadline may be overdue.
+A node sets it while it runs a query.
 """

@@ -14,6 +14,7 @@ from geraft.structures.collections.dicts import Dict
 from geraft.structures.collections.events import Event, EventCommands
 from geraft.structures.collections.flags import REFRESH_SECONDS, Flags
 from geraft.structures.collections.lists import List, ListCommands
+from geraft.structures.collections.pending_changes import PendingChanges, changes_of
 from geraft.structures.collections.sets import Set, SetCommands
 from geraft.structures.collections.sorted_sets import SortedSet, SortedSetCommands
 from geraft.structures.collections.transactions import TRANSACTION_SECONDS, Transaction, TransactionCommands, transact
@@ -88,6 +89,10 @@ class Structures(
         from geraft.pages.app import DatabasesApp  # here, as plain objects and clients do not need it
 
         return DatabasesApp(app, repository)
+
+    @classmethod
+    def _geraft_changes_of(cls, calls: Any, times: Any) -> PendingChanges | None:
+        return changes_of(cls, calls, times)
 
     @on_caller
     def dict(self, name: str) -> Dict[Any, Any]:

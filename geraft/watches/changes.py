@@ -9,7 +9,7 @@ from __future__ import annotations
 import secrets
 from collections import deque
 from collections.abc import Hashable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, NamedTuple, Protocol
 
 from geraft.watches.notifications import notify
@@ -92,8 +92,9 @@ class KeyChanges:
             if not 0 <= missed <= len(changes):
                 return None
             found: Iterator[tuple[int, Any]] = islice(reversed(changes), missed)
-            return list(dict.fromkeys(key for _, key in [*found][::-1]))
-        forgotten_at = changes[0][0] if self._count > len(changes) else self._began_at
-        if place.index <= forgotten_at:
-            return None
-        return list(dict.fromkeys(key for index, key in changes if index >= place.index))
+        else:
+            forgotten_at = changes[0][0] if self._count > len(changes) else self._began_at
+            if place.index <= forgotten_at:
+                return None
+            found = takewhile(lambda change: change[0] >= place.index, reversed(changes))
+        return list(dict.fromkeys(key for _, key in [*found][::-1]))

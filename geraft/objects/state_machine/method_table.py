@@ -86,6 +86,13 @@ class MethodTable:
         needed = self._kind._geraft_level_of(method.before(length - 1))
         return why_level_too_low(needed, level) if needed > level else ""
 
+    def calls_in(self, request: bytes, noun: str) -> list[tuple[Method[..., Any], list[Any]]]:
+        """Return the method and the arguments of each call in the request. Raises like find()."""
+        reader = BoundedReader()
+        call = read_call(request, reader.unpack)
+        calls = [read_call(part, reader.unpack) for part in call[1:]] if call[0] == BATCH else [call]
+        return [(self.find(noun, one), one[1:]) for one in calls]
+
     def keys_of(self, request: bytes, is_command: bool) -> list[Key] | None:
         """Return the keys that a call accesses, for the rules of geraft.rights; None if the class defines none."""
         try:

@@ -215,6 +215,8 @@ class StructureState(ReplicatedObject):
     """Skipped time: the total time that has passed by the date and time but not by log time, as in an outage."""
     _geraft_date_lead_seconds: float | None = None
     """Date and time minus log time, as far as skipped time accounts for it; None below DATE_AGES_LEVEL."""
+    _geraft_deletion_count = 0
+    """The number of deletions in all caches, from feature level 6 on."""
     _geraft_loans: Loans | None = None
     """The values that a running command of a subclass shares with the structures; None while none runs."""
     _geraft_windows: dict[Structure, list[KeyWindow]] | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, Generic, TypeVar
 
@@ -11,11 +11,20 @@ from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused
 from geraft.objects.context import QUERY
 from geraft.objects.methods import command, query
 from geraft.replicated.layered_dict import first_keys
+from geraft.replicated.pending_entries import passed_entries
 from geraft.replicated.query_time import last_entry_age
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_ttl, is_unknown_query
 from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
-from geraft.structures.collections.dict_state import DictState, add_numbers, seconds_left, set_time_to_live
+from geraft.structures.collections.cache_answer import CHANGED_CHARACTERS_MAX, CacheAnswer
+from geraft.structures.collections.dict_state import (
+    DictState,
+    add_numbers,
+    recorded_changes,
+    seconds_left,
+    set_time_to_live,
+)
+from geraft.watches.changes import WatchPosition
 
 V = TypeVar("V")
 
@@ -42,6 +51,15 @@ class CacheState(DictState):
     @property
     def ages_by_date(self) -> bool:
         return not self._name.startswith(TASK_RESULTS_PREFIX)
+
+    def item_changes(self, key: Any) -> None:
+        """Also record the key for the processes that keep values."""
+        super().item_changes(key)
+        if self._changes is not None:
+            self._changes.note(key)
+
+    def record_change(self, key: Any) -> None:
+        """Do nothing, as a cache has no watches, and item_changes has recorded the key."""
 
     def put(self, key: Any, value: Any) -> None:
         self.item_changes(key)
@@ -114,7 +132,10 @@ class CacheCommands(StructureState):
     @command
     def cache_expire(self, name: str, key: Any, seconds: float) -> bool:
         """Set the time to live from now on; return whether the key exists."""
-        return set_time_to_live(self, CacheState, name, key, seconds)
+        exists = set_time_to_live(self, CacheState, name, key, seconds)
+        if exists:
+            self._held[name].item_changes(key)
+        return exists
 
     @command
     def cache_delete(self, name: str, keys: list[Any]) -> int:
@@ -125,20 +146,22 @@ class CacheCommands(StructureState):
     def cache_clear(self, name: str) -> None:
         if self._find(CacheState, name) is not None:
             del self._held[name]
+            self._watched.pop(name, None)
+
+    def _geraft_entry_age_seconds(self) -> float:
+        """Return the seconds since the node applied its last entry; 0 if that is unknown."""
+        time, seconds = last_entry_age.get() or (None, 0.0)
+        context = self.context
+        # A command must depend on the log alone, also if an undo repeats it before a query.
+        return seconds if seconds > 0 and time == context.time and context._purpose == QUERY else 0.0
 
     def _geraft_unexpired(self, held: CacheState, keys: list[Any]) -> list[Any]:
         """Return the keys without the expired ones whose removal by an entry is overdue."""
-        age = last_entry_age.get()
-        if age is None or self._geraft_date_lead_seconds is None or not held.ages_by_date:
+        overdue_seconds = self._geraft_entry_age_seconds() - time_limits.member_expiry_seconds
+        if overdue_seconds <= 0 or self._geraft_date_lead_seconds is None or not held.ages_by_date:
             return keys
-        context = self.context
-        time, seconds = age
-        seconds -= time_limits.member_expiry_seconds
-        now = context.time.elapsed_seconds + self._geraft_skipped_seconds + seconds
-        # A command must depend on the log alone, also if an undo repeats it before a query.
-        if time != context.time or context._purpose != QUERY:
-            return keys
-        return [key for key in keys if key not in held.expiring or now < held.deadlines[held.expiring[key]]]
+        now = self._geraft_time_of(held) + overdue_seconds
+        return [key for key in keys if now < held.deadline_of(key)]
 
     @query
     def cache_get(self, name: str, keys: list[Any]) -> dict[Any, Any]:
@@ -146,7 +169,33 @@ class CacheCommands(StructureState):
         held = self._find(CacheState, name)
         if held is None:
             return {}
-        return held.get_many(keys if last_entry_age.get() is None else self._geraft_unexpired(held, keys))
+        return held.get_many(self._geraft_unexpired(held, keys) if held.expiring else keys)
+
+    @query
+    def _geraft_cache_look_up(self, name: str, keys: list[str], since: Sequence[int] | None) -> tuple[Any, ...]:
+        """Return a CacheAnswer for the keys. since: the position of the caller's last answer, if it has kept values."""
+        found = self._find(CacheState, name)
+        changes = recorded_changes(self, name, found)
+        changed_keys = None if since is None else changes.since(WatchPosition(*since))
+        held = CacheState() if found is None else found
+        now_seconds = self._geraft_time_of(held) + self._geraft_entry_age_seconds()
+        pending, pending_changes = passed_entries.get() or (None, None)
+        if pending_changes is not None:
+            now_seconds = max(now_seconds, pending_changes.latest_seconds(self, held))
+            if changed_keys is not None:
+                changed_keys += pending_changes.written_keys(name)
+        answer = CacheAnswer(
+            values=held.get_many(self._geraft_unexpired(held, keys)),
+            deadlines={key: held.deadline_of(key) for key in keys if key in held.expiring},
+            now_seconds=now_seconds,
+            position=list(changes.place),
+            changed_keys=None if changed_keys is None else _text_keys(changed_keys),
+            passed=None if pending is None else (pending.run, pending.last_index),
+            deletion_count=self._geraft_deletion_count,
+        )
+        return tuple(answer)
+
+    _geraft_cache_look_up.of_node = True
 
     @query
     def cache_seconds_left(self, name: str, key: Any) -> float | None:
@@ -194,6 +243,12 @@ class CacheCommands(StructureState):
     def cache_length(self, name: str) -> int:
         held = self._find(CacheState, name)
         return 0 if held is None else len(held.items)
+
+
+def _text_keys(keys: list[Any]) -> list[str] | None:
+    """Return the keys that equal a text, as plain text; None if they are too long for an answer."""
+    texts = [str.__str__(key) for key in keys if isinstance(key, str)]
+    return texts if sum(map(len, texts)) <= CHANGED_CHARACTERS_MAX else None
 
 
 def _check_limits(maxsize: int, cull_frequency: int) -> None:

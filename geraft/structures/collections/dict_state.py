@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable, Sequence
 from decimal import Context, Decimal
 from typing import Any
@@ -25,7 +26,7 @@ from geraft.watches.changes import CHANGES_MAX, KeyChanges, WatchPosition
 from geraft.watches.notifications import notify
 
 WATCHED_MAX = 1000
-"""Maximum number of dicts whose changes a node records for watches."""
+"""Maximum number of dicts and caches whose changes a node records."""
 NUMBERS = (int, float, Decimal)
 _decimals = Context(prec=100)
 """The context for sums of Decimals, independent of the settings of the node's process."""
@@ -121,6 +122,11 @@ class DictState(Collection):
         if len(found) > EQUAL_HASHES_MAX:
             check_keys(found)
         return {key: self.items[key] for key in found}
+
+    def deadline_of(self, key: Any) -> float:
+        """Return the deadline of a key; infinity if it never expires, or does not exist."""
+        what = self.expiring.get(key)
+        return math.inf if what is None else self.deadlines[what]
 
     def set_ttl(self, state: StructureState, name: str, key: Any, seconds: float) -> None:
         """Set the time to live of a key, in seconds from now; 0: no limit."""
@@ -276,13 +282,7 @@ class DictCommands(StructureState):
         If `place` is None, the node only starts to record changes.
         """
         held = self._find(DictState, name)
-        changes = self._watched.get(name)
-        if changes is None or changes.is_over:
-            if len(self._watched) >= WATCHED_MAX:
-                self._forget_changes(next(iter(self._watched)))
-            changes = self._watched[name] = KeyChanges(None, self.context)
-            if held is not None:
-                held.record_changes_in(changes)
+        changes = recorded_changes(self, name, held)
         keys = changes.since(WatchPosition(*place)) if place is not None else None
         if keys is None:
             return tuple(changes.place), None
@@ -292,12 +292,6 @@ class DictCommands(StructureState):
         ]
 
     dict_changed.of_node = True
-
-    def _forget_changes(self, name: str) -> None:
-        del self._watched[name]
-        held = self._held.get(name)
-        if held is not None:
-            held.record_changes_in(None)
 
     @query
     def dict_get(self, name: str, key: Any) -> list[Any]:
@@ -325,6 +319,23 @@ class DictCommands(StructureState):
         return make_page(held, self._windows_of(held), items, item_of, position, removed_before)
 
     dict_page.of_node = True
+
+
+def recorded_changes(state: StructureState, name: str, held: DictState | None) -> KeyChanges:
+    """Return the node's record of the changed keys of a dict or cache. The first call begins that record."""
+    changes = state._watched.get(name)
+    if changes is not None and not changes.is_over:
+        return changes
+    if len(state._watched) >= WATCHED_MAX:
+        oldest_name = next(iter(state._watched))
+        del state._watched[oldest_name]
+        if oldest_name in state._held:
+            state._held[oldest_name].record_changes_in(None)
+    changes = KeyChanges(None, state.context)
+    if held is not None:
+        held.record_changes_in(changes)
+    state._watched[name] = changes  # last, so that an interrupt leaves no record that misses changes
+    return changes
 
 
 def change_topic(name: str) -> Hashable:

@@ -1,0 +1,71 @@
+"""CacheReader: chooses how a site reads its cache: from kept values, or with the query that the cluster has.
+
+A running process of 0.5.0 may import this module, so it uses only names that 0.5.0 has, and new modules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from geraft.frameworks.kept_values import Found, KeptValues
+from geraft.node.lease_path import lease_path_of
+from geraft.objects.calls import CLUSTER_LEVEL, pack_method_check, read_answer
+from geraft.storage.lease_file import LeaseFileReader
+from geraft.structures import Structures
+from geraft.structures.base.handle import call_store
+from geraft.structures.base.own_code import is_built_in
+from geraft.structures.collections.cache_answer import LOOK_UP_LEVEL, CacheAnswer
+from geraft.threads.native import monotonic
+
+LEVEL_CHECK_SECONDS = 1.0
+TEXT = frozenset({str})
+"""The type of the keys that this module handles. Keys of other types may equal each other, as 1 and True do."""
+
+
+class CacheReader:
+    """The reads of one cache, with the call options of `store`. Safe in any thread."""
+
+    def __init__(self, store: Structures, name: str) -> None:
+        self._store = store
+        self._name = name
+        kind = type(store)
+        has_look_up = hasattr(kind, "_geraft_cache_look_up") and is_built_in(kind.cache_get.function)
+        self._link = link = store._geraft_link_or_none() if has_look_up else None
+        self._has_level = False
+        self._ask_level_at_seconds = -math.inf
+        self._kept: KeptValues | None = None
+        if link is not None and link.reads_under_lease and (path := lease_path_of(link._shared.cluster)):
+            lease_file = link.kept.setdefault("lease file", LeaseFileReader(path))
+            self._kept = link.kept.setdefault(f"values of {name}", KeptValues(lease_file))
+
+    def read_kept(self, keys: Sequence[Any]) -> Found | None:
+        """Read the keys through the kept values, with at most one question. Return None if that is not possible now."""
+        kept = self._kept
+        if kept is None or not TEXT.issuperset(map(type, keys)) or (lease := kept.lease_file.read()) is None:
+            return None
+        found = kept.find(keys, lease)
+        if found is None and self._can_look_up():
+            return kept.ask(keys, lease, self._ask)
+        return found
+
+    def look_up(self, keys: Sequence[Any]) -> tuple[dict[Any, Any], int] | None:
+        """Return the values of the keys that exist, and the count of deletions; None if that is not possible now."""
+        if (found := self.read_kept(keys)) is not None:
+            return found[:2]
+        if not TEXT.issuperset(map(type, keys)) or not self._can_look_up():
+            return None
+        answer = self._ask(keys, None)
+        return answer.values, answer.deletion_count
+
+    def _ask(self, keys: Sequence[str], since: Sequence[int] | None) -> CacheAnswer:
+        return CacheAnswer._make(call_store(self._store._geraft_cache_look_up, self._name, list(keys), since))
+
+    def _can_look_up(self) -> bool:
+        """Return whether the cluster is known to have LOOK_UP_LEVEL. Until then, this asks a node now and then."""
+        if not self._has_level and self._link is not None and monotonic() >= self._ask_level_at_seconds:
+            (level,) = read_answer(self._link.read(pack_method_check([CLUSTER_LEVEL])))
+            self._has_level = type(level) is int and level >= LOOK_UP_LEVEL
+            self._ask_level_at_seconds = monotonic() + LEVEL_CHECK_SECONDS
+        return self._has_level

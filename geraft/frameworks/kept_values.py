@@ -1,0 +1,141 @@
+"""KeptValues: the values of a cache that a process has read, and reads again without a message.
+
+docs/hazards.md, rule 37, has the argument. A running process of 0.5.0 may import this module, but never uses it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from time import time as wall_clock
+from typing import Any, NamedTuple
+
+from geraft.objects.values import pack, unpack
+from geraft.storage.lease_file import LeaseFileReader, LeaseRecord
+from geraft.structures.collections.cache_answer import CacheAnswer
+from geraft.threads.native import native_lock
+
+KEPT_BYTES_MAX = 16 * 1024 * 1024
+"""The memory that a process uses for the kept values of one cache."""
+ITEM_BYTES_MAX = KEPT_BYTES_MAX // 16
+"""A larger item is not kept, so that it does not displace many others."""
+ITEM_OVERHEAD_BYTES = 320
+"""The memory of an item beside the bytes of its key and value."""
+
+Ask = Callable[[Sequence[str], Sequence[int] | None], CacheAnswer]
+"""A function that makes a lease read of keys, and of the changes since a position."""
+Found = tuple[dict[str, Any], int, float]
+"""The values of the keys that exist, the count of deletions, and the seconds until the first of these keys expires."""
+
+
+class _Item(NamedTuple):
+    """packed: the value; None for a key that is missing."""
+
+    packed: bytes | None
+    deadline_seconds: float
+    size_bytes: int
+
+
+class _Validity(NamedTuple):
+    """What the last answer has shown for all kept items.
+
+    run, last_index: the items are current while the lease has this run, and names no later entry.
+    asked_at_seconds: the time of the question on this machine's wall clock.
+
+    The other fields are those of the CacheAnswer.
+    """
+
+    run: int
+    last_index: int
+    asked_at_seconds: float
+    now_seconds: float
+    position: Sequence[int]
+    deletion_count: int
+
+
+class KeptValues:
+    """The kept items of one cache. Safe in any thread, greenlet or signal handler, as no method waits for another."""
+
+    def __init__(self, lease_file: LeaseFileReader) -> None:
+        self.lease_file = lease_file
+        self._items: OrderedDict[str, _Item] = OrderedDict()
+        self.size_bytes = 0
+        self._validity: _Validity | None = None
+        """None while the items are being changed, and after an interrupt of that change."""
+        self._changing = native_lock()
+
+    def find(self, keys: Sequence[str], lease: LeaseRecord) -> Found | None:
+        """Answer a read from the kept items; None unless all keys are kept and current.
+
+        lease: the node's lease, which the caller has read after the read began.
+        """
+        validity = self._validity
+        if validity is None or lease.run != validity.run or lease.read_index > validity.last_index:
+            return None
+        values = {}
+        deadline_seconds = math.inf
+        for key in keys:
+            item = self._items.get(key)
+            if item is None:
+                return None
+            if item.packed is not None:
+                values[key] = unpack(item.packed)
+            if item.deadline_seconds < deadline_seconds:
+                deadline_seconds = item.deadline_seconds
+        left_seconds = deadline_seconds - validity.now_seconds - abs(wall_clock() - validity.asked_at_seconds)
+        if left_seconds <= 0 or self._validity is not validity:
+            return None
+        self.lease_file.count_read()
+        return values, validity.deletion_count, left_seconds
+
+    def ask(self, keys: Sequence[str], lease: LeaseRecord, ask: Ask) -> Found:
+        """Read the keys with one question, keep their values, and drop the items that have changed."""
+        since = self._position(lease.run)
+        asked_at_seconds = wall_clock()
+        answer = ask(keys, since)
+        last_index = lease.commit_index
+        if answer.passed is not None and answer.passed[0] == lease.run:
+            last_index = answer.passed[1]
+        validity = _Validity(
+            lease.run, last_index, asked_at_seconds, answer.now_seconds, answer.position, answer.deletion_count
+        )
+        if self._changing.acquire(blocking=False):
+            try:
+                if self._position(lease.run) == since:  # otherwise the items are those of another caller's answer
+                    self._validity = None
+                    self._drop(answer.changed_keys)
+                    for key in keys:
+                        self._keep(key, answer)
+                    self._validity = validity
+            finally:
+                self._changing.release()
+        left_seconds = min(answer.deadlines.values(), default=math.inf) - answer.now_seconds
+        return answer.values, answer.deletion_count, max(left_seconds, 0.0)
+
+    def _position(self, run: int) -> Sequence[int] | None:
+        """Return the position of the kept items; None if they are useless in this run of the node."""
+        validity = self._validity
+        return validity.position if validity is not None and validity.run == run else None
+
+    def _drop(self, keys: list[str] | None) -> None:
+        """Drop the items of these keys, or all items for None."""
+        if keys is None:
+            self._items.clear()
+            self.size_bytes = 0
+        for key in keys or ():
+            if (item := self._items.pop(key, None)) is not None:
+                self.size_bytes -= item.size_bytes
+
+    def _keep(self, key: str, answer: CacheAnswer) -> None:
+        self._drop([key])
+        packed = pack(answer.values[key]) if key in answer.values else None
+        size_bytes = ITEM_OVERHEAD_BYTES + len(key) + len(packed or b"")
+        is_overdue = packed is None and key in answer.deadlines  # by the node's wall clock, which may be set back
+        if is_overdue or size_bytes > ITEM_BYTES_MAX:
+            return
+        self._items[key] = _Item(packed, answer.deadlines.get(key, math.inf), size_bytes)
+        self.size_bytes += size_bytes
+        while self.size_bytes > KEPT_BYTES_MAX:
+            _, oldest = self._items.popitem(last=False)
+            self.size_bytes -= oldest.size_bytes
