@@ -30,7 +30,7 @@ Found = tuple[dict[str, Any], int, float]
 
 
 class _Item(NamedTuple):
-    """packed: the value; None for a key that is missing."""
+    """A kept value. Its field `packed` is None for a key that is missing."""
 
     packed: bytes | None
     deadline_seconds: float

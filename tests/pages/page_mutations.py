@@ -514,4 +514,19 @@ MUTATIONS = (
         ".join(pages) is None:",
         ("test_rule_34_fetched_snapshot_becomes_a_reference_only_if_that_gives_the_same_stream",),
     ),
+    # Rule 37
+    Mutation(
+        "a query passes a commit of its database",
+        "app.py",
+        "asked.name in names or ",
+        "",
+        ("test_rule_37_query_of_a_version_passes_all_entries_but_those_of_its_database",),
+    ),
+    Mutation(
+        "a writer's query passes the end of its lease",
+        "app.py",
+        " or asked.token != NO_TOKEN",
+        "",
+        ("test_rule_37_query_of_a_version_passes_all_entries_but_those_of_its_database",),
+    ),
 )

@@ -49,6 +49,7 @@ from geraft.pages.files.newest import newest_version
 from geraft.pages.snapshots.references import HEADER_AT, split_reference
 from geraft.pages.snapshots.stream import RECORD, Record
 from geraft.replicated.app_databases import PagesDamaged
+from geraft.replicated.pending_entries import PendingEntries
 from geraft.simple import to_raft_app
 from geraft.storage.snapshot_repositories import FileRepository
 from geraft.structures import Structures
@@ -694,3 +695,17 @@ def test_rule_34_fetched_snapshot_becomes_a_reference_only_if_that_gives_the_sam
         with pytest.raises(StorageCorrupt, match="not in the form that a node writes"):
             node.app.save_snapshot([start, *(RECORD.pack(Record.PAGES, len(one)) + one for one in records)], 3)
         assert list(node.app.list_snapshots()) == [2]
+
+
+# 37: a query passes only the entries that can't change its answer
+
+
+def test_rule_37_query_of_a_version_passes_all_entries_but_those_of_its_database() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        query = encode_request(Kind.QUERY, NAME)
+        unrelated = PendingEntries([b"any command", encode_request(Kind.COMMIT, "other")], [], 9, 1)
+        related = PendingEntries([encode_request(Kind.COMMIT, NAME)], [], 9, 1)
+        assert node.app._geraft_read_past(query, unrelated) == node.app.process_read(query)
+        assert node.app._geraft_read_past(query, related) is None
+        assert node.app._geraft_read_past(encode_request(Kind.QUERY, NAME, token("b")), unrelated) is None
