@@ -156,6 +156,11 @@ class StructureCalls(ObjectCalls):
     def cache_add(self) -> Arguments:
         return self.name("cache"), self.values.key(), self.values.value(), *self._cache_limits()
 
+    def cache_fill(self) -> Arguments:
+        counts = [int(2 ** self.random.uniform(0, 7)) - 1 for _ in range(self.random.randrange(5))]
+        fills = [(self.random.choice(WORDS), self.values.value(), self._maybe_seconds(), count) for count in counts]
+        return self.name("cache"), fills, *self._cache_limits()[1:]
+
     def cache_increase(self) -> Arguments:
         return self.name("cache"), self.values.key(), self.values.number()
 

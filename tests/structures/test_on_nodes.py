@@ -38,6 +38,7 @@ def story(store: Structures) -> None:
     store.cache_delete("c", ["b", "none"])
     store.cache_set("c2", {"a": 1})
     store.cache_clear("c2")
+    store.cache_fill("c", [("b", 1, 0, 0), ("d", 2, 0, 0), ("e", [3], 5.0, 0)], 0, 3)
     store.set_add("s", [3, "x", 1, 3])
     store.set_remove("s", [1, 9])
     store.set_swap("s", ["x", "y"])

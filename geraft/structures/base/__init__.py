@@ -4,6 +4,7 @@ state            StructureState: names, deadlines and state hash on the nodes
 snapshots        the state after one entry, encoded while later commands change it
 argument_checks  checks of the arguments of commands before a command runs
 levels           the feature level that introduced each command and parameter
+deletions        the buckets in which deletions from caches are recorded, for fills
 hashes           the share of a structure in the hash of the state
 own_code         the boundary between the structures and the commands of a subclass
 copies           copies of values that share nothing mutable with the original

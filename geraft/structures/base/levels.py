@@ -86,6 +86,9 @@ INTRODUCED: dict[int, dict[str, str]] = {
         "queue_give_back": "counts",
         "queues_exchange": "finished guards changes puts wanted wait_seconds",
     },
+    6: {
+        "cache_fill": "name fills maxsize cull_frequency",
+    },
 }
 """For each level, the parameters that it adds to each command. A new command is listed with all its parameters."""
 

@@ -19,6 +19,7 @@ from geraft.replicated.layered_dict import seeded
 from geraft.replicated.state_hash import CHANGED_MAX, IncrementalStateHash, encode_hash
 from geraft.rights import Key
 from geraft.structures.base.argument_checks import check_arguments
+from geraft.structures.base.deletions import FILLS_LEVEL, bucket_of_cache, bucket_of_key
 from geraft.structures.base.hashes import (
     GradualStructuresHash,
     LargeStructure,
@@ -216,7 +217,9 @@ class StructureState(ReplicatedObject):
     _geraft_date_lead_seconds: float | None = None
     """Date and time minus log time, as far as skipped time accounts for it; None below DATE_AGES_LEVEL."""
     _geraft_deletion_count = 0
-    """The number of deletions in all caches, from feature level 6 on."""
+    """The number of commands that have deleted from caches, from FILLS_LEVEL on."""
+    _geraft_last_deletions: dict[int, int] | None = None
+    """For each bucket of deletions.py, _geraft_deletion_count after its last deletion; None before the first one."""
     _geraft_loans: Loans | None = None
     """The values that a running command of a subclass shares with the structures; None while none runs."""
     _geraft_windows: dict[Structure, list[KeyWindow]] | None = None
@@ -274,6 +277,7 @@ class StructureState(ReplicatedObject):
         self._watched.pop(name, None)
         self._touch(name)
         notify(deletion_topic(name))
+        self._geraft_record_deletion(name)
         return self._held.pop(name, None) is not None
 
     @classmethod
@@ -378,6 +382,28 @@ class StructureState(ReplicatedObject):
         """
         self._last_number = max(self._last_number + 1, self.context.index)
         return self._last_number
+
+    # Deletions from caches
+
+    def _geraft_record_deletion(self, name: str, keys: list[Any] | None = None) -> None:
+        """Record the deletion of these keys, or of the whole cache, whether or not they exist."""
+        if self.context.feature_level < FILLS_LEVEL or type(name) is not str:
+            return
+        if keys is None:
+            buckets = [bucket_of_cache(name)]
+        else:
+            buckets = sorted(bucket_of_key(name, key) for key in keys if type(key) is str)
+        if buckets:
+            self._geraft_deletion_count += 1
+            self._geraft_last_deletions = self._geraft_last_deletions or {}
+            self._geraft_last_deletions.update(dict.fromkeys(buckets, self._geraft_deletion_count))
+
+    def _geraft_may_be_deleted_since(self, deletion_count: int, name: str, key: str) -> bool:
+        """Return whether a key of a cache may have been deleted since _geraft_deletion_count had this value."""
+        if deletion_count > self._geraft_deletion_count:  # the count is from before a restore
+            return True
+        last = self._geraft_last_deletions or {}
+        return deletion_count < max(last.get(bucket_of_key(name, key), 0), last.get(bucket_of_cache(name), 0))
 
     # The hash of the state
 

@@ -106,6 +106,24 @@ class CacheCommands(StructureState):
         self._put(held, name, key, value, seconds, maxsize, cull_frequency)
         return True
 
+    @command
+    def cache_fill(
+        self, name: str, fills: list[tuple[str, Any, float, int]], maxsize: int, cull_frequency: int
+    ) -> None:
+        """Set each key that is still missing, and was not deleted since the caller found it missing.
+
+        fills: for each key, the key, its value, its time to live, and _geraft_deletion_count at the miss.
+        """
+        _check_limits(maxsize, cull_frequency)
+        for _, _, seconds, _ in fills:
+            check_seconds(seconds)
+        held = self._find_or_add(CacheState, name)
+        missing = [fill for fill in fills if fill[0] not in held.items]  # before a fill culls a newer value
+        for key, value, seconds, deletion_count in missing:
+            if not self._geraft_may_be_deleted_since(deletion_count, name, key):
+                self._put(held, name, key, value, seconds, maxsize, cull_frequency)
+        self._drop_if_empty(name)
+
     def _put(
         self, held: CacheState, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int
     ) -> None:
@@ -140,13 +158,16 @@ class CacheCommands(StructureState):
     @command
     def cache_delete(self, name: str, keys: list[Any]) -> int:
         """Delete the keys; return how many existed."""
-        return self._remove_all(CacheState, name, keys)
+        count = self._remove_all(CacheState, name, keys)
+        self._geraft_record_deletion(name, keys)
+        return count
 
     @command
     def cache_clear(self, name: str) -> None:
         if self._find(CacheState, name) is not None:
             del self._held[name]
             self._watched.pop(name, None)
+        self._geraft_record_deletion(name)
 
     def _geraft_entry_age_seconds(self) -> float:
         """Return the seconds since the node applied its last entry; 0 if that is unknown."""

@@ -22,6 +22,7 @@ WRITTEN_KEYS: dict[str, KeysOfCall] = {
     "cache_add": ("cache", lambda given: [given["key"]]),
     "cache_delete": ("cache", lambda given: given["keys"]),
     "cache_expire": ("cache", lambda given: [given["key"]]),
+    "cache_fill": ("cache", lambda given: [fill[0] for fill in given["fills"]]),
     "cache_increase": ("cache", lambda given: [given["key"]]),
     "cache_set": ("cache", lambda given: given["items"]),
     "dict_expire": ("dict", lambda given: [given["key"]]),
