@@ -52,6 +52,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "security": {"common.logs", "common.platform", "errors", "files", "names", "security", "simple", "threads.native"},
     "calls.requests": {"errors", "threads.waiters", *CORE_TYPES},
     "calls.pending": {"threads"},
+    "calls.waiting_writes": set(),
     "calls.membership": {"errors", "names", "core.membership"},
     "rights": {"errors", "names", "pb"},
     "tracing": {"calls.requests"},
@@ -285,6 +286,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "db": {
         "common.mod_wsgi",
+        "calls.waiting_writes",
         "calls.web_requests",
         "storage.lease_file",
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
@@ -326,6 +328,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "replicated.pending_entries",
         "calls.pending",
         "calls.requests",
+        "calls.waiting_writes",
         "common.lazy",
         "common.logs",
         "common.same_release",

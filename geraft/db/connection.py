@@ -34,6 +34,7 @@ from typing import Any, TypeVar, get_args
 import apsw
 from gevent import monkey
 
+from geraft.calls.waiting_writes import end_waiting
 from geraft.common.forks import never_free
 from geraft.common.mod_wsgi import check_main_interpreter
 from geraft.db import vfs
@@ -485,6 +486,7 @@ class Connection(SqliteConnection):
         if read_version is None:
             file.release_version()  # the wait may be long
         link.check_writable()
+        end_waiting()  # before the lease, so that other writers do not wait for the fills of a cache
         lease = WriteLease(link.name, overlaps=self._overlaps, idle_seconds=self._idle_seconds, mark=self._token_mark)
         note_origin(lease)
         self._state, self._lease = WRITING, lease

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 
 from geraft.calls.pending import send_pending_calls
 from geraft.calls.requests import Consistency
+from geraft.calls.waiting_writes import waiting_writes
 from geraft.common.time_limits import time_limits
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, FeatureLevelTooLow, GeraftError, ReadFailed, Refused
 from geraft.objects.abilities import ability_for
@@ -454,6 +455,10 @@ class RemoteCommand(CommandCall[P, R]):
             return call
         return pack_call(self._link.seal(method), method, call_as(method, self._method, args, kwargs))
 
+    def _send_waiting_writes(self) -> None:
+        if (waiting := waiting_writes.get()) is not None:
+            waiting.before_command(self._method.name)
+
     def _pack(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         return pack_call(self._sealed, self._method, self._method.bind(args, kwargs))
 
@@ -463,10 +468,12 @@ class RemoteCommand(CommandCall[P, R]):
         call = pack_call(self._sealed, method, arguments)
         if self._sealed not in self._known:
             call = self._as_known(call, args, kwargs)
+        self._send_waiting_writes()
         result: R = read_answer(self._apply(call))
         return result
 
     def commit(self, *args: P.args, **kwargs: P.kwargs) -> int:
+        self._send_waiting_writes()
         index: int = self._link.commit(self._as_known(self._pack(args, kwargs), args, kwargs))
         return index
 
@@ -475,6 +482,7 @@ class RemoteCommand(CommandCall[P, R]):
         if not packed:
             return []
         packed = [(self._as_known(*one), *one[1:]) for one in packed]
+        self._send_waiting_writes()
         return all_or_raise(read_answer(self._apply(pack_batch([call for call, *_ in packed]))))
 
     def _pack_one(self, place: int, one: Arguments) -> tuple[bytes, tuple[Any, ...], Mapping[str, Any]]:
@@ -492,6 +500,7 @@ class RemoteCommand(CommandCall[P, R]):
 
     def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:
         call = self._pack(args, kwargs)
+        self._send_waiting_writes()
         return self._link.send(self.__name__, call, partial(self._as_known, call, args, kwargs))
 
 

@@ -12,6 +12,7 @@ conf        the setting GERAFT
 checks      errors in the settings, for manage.py check
 db          the database backend
 cache       GeraftCache
+fills       the settings that decide which fills of caches wait in their request
 locks       the locks of the cache, and LockError
 patterns    the glob patterns of cache.keys and cache.delete_pattern
 sessions    SessionStore, the session engine

@@ -16,6 +16,7 @@ from django.utils.module_loading import import_string
 
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
+from geraft.frameworks.fills import FillingCache, FillReadingCache, send_fills
 from geraft.frameworks.site_cache import SiteCache, log_too_large
 from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_MAX
 from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
@@ -24,6 +25,7 @@ from geraft.sites import read_setting
 from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import without_stale_reads
 from geraft.structures.base.state import SECONDS_MAX
+from geraft_django.fills import batching_locations, is_session_key
 from geraft_django.locks import CacheLock, TimedLock
 from geraft_django.locks import ViewLock as ViewLock
 from geraft_django.opened import OpenedSite, opened_site, store
@@ -84,6 +86,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     CULL_FREQUENCY: the same as in Django's caches.
     TIMEOUT_SECONDS: the time limit of a call to the cluster.
     CONSISTENCY: "linearizable", "lease" or "stale"; by default that of the site.
+    BATCH_FILLS: write the sets that follow misses in a GET or HEAD request as one entry. Needs GeraftMiddleware.
 
     A timeout is real time: it also runs while the cluster is stopped, or while its machines sleep.
 
@@ -102,6 +105,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         self._name = f"django cache {location}".rstrip()
         self._timeout_seconds = options.get("TIMEOUT_SECONDS")
         self._consistency = options.get("CONSISTENCY")
+        self._location = location
+        self._batches_fills = bool(options.get("BATCH_FILLS"))
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key: Callable[[str], str] | None = import_string(reverse) if isinstance(reverse, str) else reverse
 
@@ -115,6 +120,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             self._consistency,
             self._max_entries,
             self._cull_frequency,
+            self._batches_fills,
         )
         items: _Items | None = site.caches.get(options)
         if items is None:
@@ -122,7 +128,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
                 timeout_seconds=read_setting("TIMEOUT_SECONDS", self._timeout_seconds),
                 consistency=read_setting("CONSISTENCY", self._consistency),
             )
-            cache = SiteCache(
+            cache = self._cache_class()(
                 called,
                 self._own_name(site),
                 max(self._max_entries, 0),
@@ -133,6 +139,11 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             items = site.caches[options] = _Items(cache, SignedPickles(SALT, site.secret_keys))
         return items
 
+    def _cache_class(self) -> type[SiteCache]:
+        if self._batches_fills:
+            return FillingCache
+        return FillReadingCache if self._location in batching_locations() else SiteCache
+
     @property
     def _cache(self) -> Cache[Any]:
         return self._items().cache
@@ -141,6 +152,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def _latest(self) -> Cache[Any]:
         """The cache without stale reads. Use it for any read that a write depends on, because a lagging node
         could return an outdated value."""
+        send_fills()
         cache = self._cache
         return Cache(without_stale_reads(cache.store), cache.name)
 
@@ -175,6 +187,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         data = items.stored_form(made_key, value)
         if ttl_seconds == 0:
             return items.cache.delete(made_key)
+        if self._batches_fills and is_session_key(key):  # a session never waits
+            return not SiteCache.replace(items.cache, {made_key: data}, ttl_seconds)
         return not items.cache.replace({made_key: data}, ttl_seconds)
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:

@@ -22,11 +22,12 @@ from geraft.errors import ConfigError, GeraftError
 from geraft.sites import OWN_WRITES, PER_REQUEST, SETTING_NAMES, Site, SiteSettings, read_setting
 from geraft_django import conf
 from geraft_django.db import options
+from geraft_django.fills import batching_locations
 
 MIDDLEWARE = "geraft_django.middleware.GeraftMiddleware"
 BACKEND = "geraft_django.cache.GeraftCache"
 STORAGE = "geraft_django.storage.GeraftStorage"
-OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY")
+OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY", "BATCH_FILLS")
 """Options of a cache."""
 SESSIONS_IN_A_CACHE = "django.contrib.sessions.backends.cache"
 LOCAL_BACKENDS = ("locmem.LocMemCache", "filebased.FileBasedCache", "backends.file", "backends.sqlite3")
@@ -238,6 +239,8 @@ def _caches() -> Iterator[CheckMessage]:
 def _check_cache_option(key: str, value: Any) -> None:
     if key not in OPTIONS:
         raise ConfigError(f"there is no {key!r}; there are {', '.join(OPTIONS)}")
+    if key == "BATCH_FILLS" and type(value) is not bool:
+        raise ConfigError(f"it must be True or False, not {value!r}")
     if key in SETTING_NAMES and read_setting(key, value) in (OWN_WRITES, PER_REQUEST):
         raise ConfigError(f"{value!r} applies to the whole store: set it in GERAFT")
 
@@ -292,6 +295,12 @@ def _middleware(given: SiteSettings) -> Iterator[CheckMessage]:
             f"GERAFT: CONSISTENCY {OWN_WRITES!r} needs a cookie that {MIDDLEWARE} sets",
             hint="Put that first into MIDDLEWARE.",
             id="geraft.E005",
+        )
+    if batching_locations() and MIDDLEWARE not in settings.MIDDLEWARE:
+        yield Warning(
+            f"the option BATCH_FILLS of a cache has no effect without {MIDDLEWARE}",
+            hint="Put that first into MIDDLEWARE.",
+            id="geraft.W014",
         )
     if MIDDLEWARE in settings.MIDDLEWARE[1:]:
         yield Warning(

@@ -18,8 +18,10 @@ from django.template import TemplateDoesNotExist, loader
 from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
+from geraft.frameworks.fills import begin_fills
 from geraft.node.web_servers import finish_loading
 from geraft.web import answer_to
+from geraft_django.fills import batching_locations
 from geraft_django.opened import visits
 from geraft_django.urls import asks_for_readiness, ready
 
@@ -40,7 +42,7 @@ class GeraftMiddleware:
 
     Put it first in MIDDLEWARE. It then also handles the exceptions of other middlewares, such as the session
     middleware, and its read-your-writes cookie covers their writes. It answers the readiness page itself, so that no
-    session, login, redirect or rate limit applies to that page.
+    session, login, redirect or rate limit applies to that page. It also writes the fills of caches with BATCH_FILLS.
     """
 
     sync_capable = True
@@ -51,6 +53,7 @@ class GeraftMiddleware:
         self._asynchronous = iscoroutinefunction(get_response)
         if self._asynchronous:
             markcoroutinefunction(self)
+        self._batches_fills = bool(batching_locations())
         finish_loading()
 
     def __call__(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
@@ -59,7 +62,12 @@ class GeraftMiddleware:
         if asks_for_readiness(request):
             return ready(request)
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
-            response = self._answered(request, self.get_response(request))
+            fills = begin_fills(request.method) if self._batches_fills else None
+            try:
+                response = self._answered(request, self.get_response(request))
+            finally:
+                if fills is not None:
+                    fills.end()
             _set_cookie(response, visit.mark())
         return response
 
@@ -67,7 +75,12 @@ class GeraftMiddleware:
         if asks_for_readiness(request):
             return await sync_to_async(ready)(request)
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
-            response = await self.get_response(request)
+            fills = begin_fills(request.method) if self._batches_fills else None
+            try:
+                response = await self.get_response(request)
+            finally:
+                if fills is not None and fills.close():
+                    await sync_to_async(fills.send)()
             if hasattr(request, RAISED):  # in a thread, as the site's template may block
                 response = await sync_to_async(self._answered)(request, response)
             _set_cookie(response, await sync_to_async(visit.mark)())

@@ -21,6 +21,7 @@ uploads       save, open, delete and send for uploaded files
 pages         health, readiness, status and metrics
 commands      flask geraft COMMAND
 cache         for Flask-Caching, Flask-Session and other users of cachelib caches
+fills         the part of a request in which the fills of caches wait
 rate_limits   for Flask-Limiter
 """
 

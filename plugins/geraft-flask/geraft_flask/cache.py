@@ -30,6 +30,7 @@ from werkzeug.wrappers import Response
 
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge, ConfigError
+from geraft.frameworks.fills import FillingCache, FillReadingCache
 from geraft.frameworks.site_cache import SiteCache, add_up, log_too_large
 from geraft.objects.registry import by_kind
 from geraft.objects.values import Unserializable, pack
@@ -40,6 +41,7 @@ from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import NUMBERS
 from geraft.threads.native import monotonic
 from geraft_flask.extension import object_of, own_name, secret_keys_of, without_proxy
+from geraft_flask.fills import batch_fills_of, batching_names
 
 log = Logger(__name__)
 
@@ -102,6 +104,7 @@ class GeraftCache(BaseCache):
     signed_only: treat values without a valid signature as missing, including values written by releases before 0.3.0.
     Without this option, anyone with access to the cluster can forge a value, such as a session. With it, calls raise
     ConfigError if there is no key.
+    batch_fills: write the sets that follow misses in a GET or HEAD request as one entry, when its view has returned.
 
     Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code in this
     process. Without a key nothing is pickled. The cache then accepts only the types that replicated objects support,
@@ -127,16 +130,22 @@ class GeraftCache(BaseCache):
         ignore_delete_many_errors: bool = True,
         secret_key: str | bytes | None = None,
         signed_only: bool = False,
+        batch_fills: bool = False,
     ) -> None:
         super().__init__(0 if default_timeout == math.inf else default_timeout)
         if not isinstance(secret_key, str | bytes | None):
             raise ConfigError(f"secret_key must be text or bytes, not {type(secret_key).__name__}")
+        if type(batch_fills) is not bool:
+            raise ConfigError(f"batch_fills must be True or False, not {batch_fills!r}")
+        if batch_fills:
+            batch_fills_of(name)
         self.ignore_delete_many_errors = ignore_delete_many_errors
         self._name = name
         self._store = store
         self._maxsize = maxsize
         self._pickles = SignedPickles(SALT, [secret_key]) if secret_key else None
         self._signed_only = signed_only
+        self._batches_fills = batch_fills
         self._app: Flask | None = None
         self._last_cache: tuple[Structures, bool, SiteCache] | None = None
         self._reported: set[str] = set()
@@ -161,11 +170,14 @@ class GeraftCache(BaseCache):
     def _cache_in(self, store: Structures, name: str) -> SiteCache:
         """Return the cache of this name. It is reused until the store changes, as it does after a fork."""
         holds_sessions = self._holds_sessions()
+        kind = SiteCache
+        if self._name in batching_names and not holds_sessions:
+            kind = FillingCache if self._batches_fills else FillReadingCache
         if self._last_cache is not None:
             last_store, held_sessions, cache = self._last_cache
-            if last_store is store and (held_sessions, cache.name) == (holds_sessions, name):
+            if last_store is store and type(cache) is kind and (held_sessions, cache.name) == (holds_sessions, name):
                 return cache
-        cache = SiteCache(
+        cache = kind(
             without_stale_reads(store) if holds_sessions else store,  # a stale read could miss a login or a logout
             name,
             self._maxsize,
