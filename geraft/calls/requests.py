@@ -139,6 +139,15 @@ def check_message_size(message: bytes, bytes_max: int) -> None:
         )
 
 
+class LeasePath(IntEnum):
+    """How a node has handled a lease read. A read may reach the node loop several times, but is counted only once."""
+
+    PASSING = 1
+    """A reader thread may try to pass the pending entries. After a conflict, the read takes one of the other paths."""
+    LOCAL = 2
+    ASKED = 3
+
+
 class UsageMeter(Protocol):
     """Measures the time that the reads of a client take, and delays a client whose reads take too much time."""
 
@@ -152,11 +161,13 @@ class RemoteCaller:
 
     client: the client's name if access rules may apply to it (geraft.rights); "" for an unrestricted client.
     account: the UsageMeter that measures the client's reads; None if they are not measured.
+    is_member: whether the calls arrive through another member, which has forwarded them.
     """
 
-    __slots__ = ("account", "client", "gone")
+    __slots__ = ("account", "client", "gone", "is_member")
 
-    def __init__(self, client: str = "", account: UsageMeter | None = None) -> None:
+    def __init__(self, client: str = "", account: UsageMeter | None = None, *, is_member: bool = False) -> None:
+        self.is_member = is_member
         self.client = client
         self.account = account
         self.gone = False
@@ -184,6 +195,7 @@ class Call(Waiter):
         "forwarded",
         "is_call",
         "kind",
+        "lease_path",
         "message",
         "min_index",
         "session",
@@ -221,6 +233,7 @@ class Call(Waiter):
     ) -> None:
         Waiter.__init__(self)
         self.is_call = True
+        self.lease_path: LeasePath | None = None
         self.kind = kind
         self.message = message
         self.deadline = deadline
@@ -272,6 +285,7 @@ class RemoteCall(Call):
         self.done = False
         self._deliver_to = sink
         self.is_call = True
+        self.lease_path = None
         self.kind = kind
         self.message = message
         self.deadline = deadline

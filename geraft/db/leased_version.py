@@ -25,7 +25,7 @@ class LeasedVersion:
         self._ask = ask
         self._see = see
         self._known = 0, -1
-        """A run of the node, and an entry in its log. The process has learnt of each commit up to that entry."""
+        """A run of the lease, and an entry in its log. The process has learnt of each commit up to that entry."""
 
     def learn(self, file: DatabaseFile) -> None:
         """Learn the newest version. Sends a message only if the lease and the page store do not prove it."""

@@ -156,8 +156,8 @@ class LocalRoute(Route):
         if len(request) > self._tuner.config.largest_command_bytes or self._applier.inside:
             self.check_message(request)
         local_reads = self._inline_reads
-        if consistency is not Consistency.LINEARIZABLE and local_reads.can_answer(consistency, min_index):
-            return local_reads.read(request)
+        if (answer := local_reads.read_now(request, consistency, min_index)) is not None:
+            return answer
         call = (InlineRead if local_reads.can_answer(Consistency.STALE) else Call)(
             CallKind.READ,
             request,
@@ -167,7 +167,7 @@ class LocalRoute(Route):
             min_index=min_index,
         )
         (local_reads.submit if type(call) is InlineRead else self._put)(call)
-        answer: bytes | None = call.result(timeout_seconds, partial(self._read_timed_out, timeout_seconds, min_index))
+        answer = call.result(timeout_seconds, partial(self._read_timed_out, timeout_seconds, min_index))
         return local_reads.read(request) if answer is None else answer
 
     def read_everywhere(self, request: bytes, timeout_seconds: float) -> dict[str, bytes | GeraftError]:

@@ -57,7 +57,8 @@ class LeaseRecord(NamedTuple):
     """A node's read lease.
 
     until_seconds: the end of the lease, on the clock `monotonic`.
-    run: a random number that the node draws at each start. Indexes of different runs may belong to different logs.
+    run: a random number that the node draws again whenever it has dropped its lease, as in each new term. Within a run,
+        no entry up to read_index is replaced. Indexes of different runs may belong to different logs.
     database_index: no later entry that may be committed changes a database.
     commit_index: the last entry that the node knows to be committed.
     read_index: no later entry is committed. On a follower it may be above commit_index.

@@ -16,6 +16,9 @@ SITUATIONS = (
     "read through the lease file",
     "read through the lease file of a dead node",
     "read through the lease file of a paused node",
+    "inline read passed pending entries",
+    "queued read passed pending entries",
+    "queued read met a conflicting entry",
     "holder replaced by an empty store",
 )
 

@@ -5,6 +5,7 @@ inline_reads      stale and lease reads in the calling thread
 leader_questions  a follower asks its leader for the read index
 follower_reads    linearizable reads on followers
 lease_reads       reads under the node's read lease
+passing_reads     the pending entries that such reads may pass
 lease_publisher   shows that lease to other threads and processes
 lease_server      passes the shared memory with that lease to other processes
 topic_waits       calls that wait on the leader until an entry notifies one of their topics

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
+from typing import TypeVar
 
 import gevent
 
-from geraft.calls.requests import LOCAL_CONSISTENCIES, Call, CallKind, Consistency, InlineRead
+from geraft.calls.requests import LOCAL_CONSISTENCIES, Call, CallKind, Consistency, InlineRead, LeasePath
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.reads import answer_follower
 from geraft.errors import GeraftError, ReadFailed, ReadTimeout
@@ -17,6 +19,8 @@ from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import monotonic, on_own_thread
 from geraft.threads.signal_handlers import raise_interrupt
 from geraft.threads.waiters import finish
+
+T = TypeVar("T")
 
 SOON_SECONDS = 0.1
 """How long a direct read of an attached process waits for the leader or for the app.
@@ -65,9 +69,25 @@ class InlineReader:
             has_read_lease = applied_index >= read_lease.read_index and now < read_lease.until_seconds
             leads_alone = applied_index >= lease_view.commit_index and now < lease_view.sole_until_seconds
             if has_read_lease or (leads_alone and parts.lease_reads.is_allowed()):
-                parts.lease_reads.inline_count += 1
+                parts.lease_reads.counts[LeasePath.LOCAL] += 1
             return has_read_lease or leads_alone
         return consistency in LOCAL_CONSISTENCIES and applied_index >= min_index
+
+    def read_now(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
+        """Read in the calling thread; return None if the read needs the node loop. Raises the errors of `read`."""
+        if consistency is not Consistency.LINEARIZABLE and self.can_answer(consistency, min_index):
+            return self.read(request)
+        return self.read_past(request) if consistency is Consistency.LEASE else None
+
+    def read_past(self, request: bytes) -> bytes | None:
+        """Answer a lease read in the calling thread if no pending entry can change its answer, or return None."""
+        if not self.can_answer(Consistency.STALE):
+            return None
+        lease_reads = self._parts.lease_reads
+        view = lease_reads.publisher.view
+        if self._parts.clock() >= view.until_seconds:
+            return None
+        return self._call_app(partial(lease_reads.read_past, view), request)
 
     @property
     def confirms_in_one_round_trip(self) -> bool:
@@ -79,8 +99,8 @@ class InlineReader:
 
         Returns None if that is not possible. Raises the errors of `submit` and `read`.
         """
-        if consistency is not Consistency.LINEARIZABLE and self.can_answer(consistency, min_index):
-            return self.read(request)
+        if (answer := self.read_now(request, consistency, min_index)) is not None:
+            return answer
         if not self.can_answer(Consistency.STALE):
             return None
         may_get_lease = consistency is Consistency.LEASE and self._parts.lease_reads.is_allowed()
@@ -97,13 +117,15 @@ class InlineReader:
             consistency=consistency,
             min_index=min_index,
         )
-        call.is_call = False  # the caller tries again, so a failure is not counted
+        call.is_call = False  # the caller tries again, so the read is counted only if it succeeds
         self.submit(call)
         if not call.wait(SOON_SECONDS):
             return None
         if call.error is not None:
             raise call.error.with_traceback(None)
-        answer: bytes | None = call.value
+        if call.lease_path is not None:
+            self._parts.lease_reads.counts[call.lease_path] += 1
+        answer = call.value
         return self.read(request) if answer is None else answer
 
     def _questions(self) -> LeaderQuestions | None:
@@ -146,10 +168,16 @@ class InlineReader:
 
         Raises ReadFailed if process_read raises. Interrupts and the caller's own gevent.Timeout pass through.
         """
+        answer = self._call_app(self._parts.app.process_read, request)
+        if not isinstance(answer, bytes):
+            raise ReadFailed(f"process_read must return bytes, not {type(answer).__name__}")
+        return answer
+
+    def _call_app(self, read: Callable[[bytes], T], request: bytes) -> T:
         caller = gevent.getcurrent()
         self._reading.add(caller)
         try:
-            answer = self._parts.app.process_read(request)
+            answer = read(request)
         except ReadFailed as error:
             raise_interrupt(error)  # the app may have converted it
             raise
@@ -162,8 +190,6 @@ class InlineReader:
             self._reading.discard(caller)
         if not self._life.runs_here:  # another node may have taken over the app, and changed its state
             raise ReadTimeout("the node stopped during process_read: ask another node")
-        if not isinstance(answer, bytes):
-            raise ReadFailed(f"process_read must return bytes, not {type(answer).__name__}")
         return answer
 
 

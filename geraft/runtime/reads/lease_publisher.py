@@ -14,6 +14,7 @@ from geraft.core.entries import INDEX_MAX
 from geraft.core.raft import Raft
 from geraft.errors import NodeStopped
 from geraft.runtime.reads.lease_server import LeaseServer
+from geraft.runtime.reads.passing_reads import PENDING_ENTRIES_MAX, LogTail
 from geraft.storage.lease_file import LeaseMemory, LeaseRecord, clear_lease_file, remove_lease_socket
 from geraft.threads.waiters import Waiter
 
@@ -25,10 +26,12 @@ class ReadLeaseView(NamedTuple):
 
     until_seconds: the end of the lease, on the node's clock.
     read_index: the entry that the app must have applied before it answers a read under the lease.
+    tail: the last entries up to read_index, if the app may lack some, and a read may try to pass them.
     """
 
     until_seconds: float
     read_index: int
+    tail: LogTail | None = None
 
 
 NO_LEASE = ReadLeaseView(-math.inf, 0)
@@ -38,7 +41,8 @@ class LeasePublisher:
     """Keeps `view` and the lease memory up to date. Use it on the hub, unless a method states otherwise.
 
     path: the path of the lease file; "" if the store has none.
-    may_change_databases: a function that returns whether the command of an entry may change a database.
+    may_change_databases: a function that returns whether the command of an entry may change a database. None for
+    an app without databases, whose reads pass no entries.
     """
 
     def __init__(self, raft: Raft, path: str, may_change_databases: Callable[[bytes], bool] | None, label: str) -> None:
@@ -51,7 +55,7 @@ class LeasePublisher:
         self._server: LeaseServer | None = None
         self._memory: LeaseMemory | None = None
         self._written: LeaseRecord | None = None
-        self._run = int.from_bytes(os.urandom(8))
+        self._run = 0
 
     def start_sharing(self) -> None:
         """Offer the lease to other processes, if they can compare its clock with theirs. Call this off the hub."""
@@ -79,10 +83,14 @@ class LeasePublisher:
         """
         raft = self._raft
         until_seconds = read_leases.held_until_seconds(raft)
-        if until_seconds == -math.inf:
+        # Only an entry of the present term proves that the log is a prefix of the leader's, and so will not be cut.
+        if until_seconds == -math.inf or raft.log.last_entry.term != raft.term:
             self.withdraw()
             return
-        view = ReadLeaseView(until_seconds, read_leases.read_index(raft))
+        if self.view is NO_LEASE:  # since the last lease, entries or the state may have been replaced
+            self._run = int.from_bytes(os.urandom(8))
+        read_index = read_leases.read_index(raft)
+        view = ReadLeaseView(until_seconds, read_index, self._tail(read_index))
         if self._memory is not None:
             database_index = self._database_index(view.read_index)
             record = LeaseRecord(until_seconds, self._run, database_index, raft.commit_index, view.read_index)
@@ -97,6 +105,21 @@ class LeasePublisher:
         if self._memory is not None and self._written is not None:
             self._memory.write(None)
             self._written = None
+
+    def _tail(self, read_index: int) -> LogTail | None:
+        """Return the last entries up to read_index; None if the app has them all, or if no read may pass them."""
+        raft, view = self._raft, self.view
+        if read_index <= raft.last_applied or self._may_change_databases is None:
+            return None
+        if view.tail is not None and view.read_index == read_index:
+            return view.tail
+        if read_index > raft.log.last_entry.index:
+            return None  # a grant has overtaken its entries
+        before_index = max(raft.last_applied, read_index - PENDING_ENTRIES_MAX)
+        if raft.log.term_at(before_index) != raft.term:
+            return None  # the first entry of a term may begin a generation of log time
+        batches = raft.log.cached(before_index + 1, read_index, INDEX_MAX)
+        return LogTail(batches, self._run) if batches else None
 
     def _database_index(self, read_index: int) -> int:
         """Return the last entry up to read_index that may change a database, or a later one.

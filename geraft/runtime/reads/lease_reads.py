@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
-from geraft.calls.requests import Call, Consistency
+from geraft.calls.requests import Call, CallKind, Consistency, InlineRead, LeasePath
 from geraft.core.events import ReadLeaseWanted
+from geraft.errors import ReadTimeout
+from geraft.runtime.applying.applier import Applier
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.raft_driver import RaftDriver
-from geraft.runtime.reads.lease_publisher import LeasePublisher
+from geraft.runtime.reads.lease_publisher import LeasePublisher, ReadLeaseView
+from geraft.runtime.reads.passing_reads import PassingReads, ReadPast
+from geraft.runtime.reads.read_workers import ReadWorkers
+from geraft.threads.inbox import Inbox
+from geraft.threads.waiters import fail
 
 
 class LeaseReads:
@@ -16,7 +23,7 @@ class LeaseReads:
 
     is_allowed: a function that returns whether this node may hold read leases. Any thread may call it. While the node
     may not, no read is counted.
-    run_off_hub: a function that runs its argument on a thread that may block.
+    read_past: the function of the app that answers a read in spite of pending entries; None if it has none.
     """
 
     def __init__(
@@ -24,27 +31,37 @@ class LeaseReads:
         driver: RaftDriver,
         callers: WaitingCallers,
         publisher: LeasePublisher,
+        inbox: Inbox,
+        applier: Applier,
+        readers: ReadWorkers,
         *,
         is_allowed: Callable[[], bool],
-        run_off_hub: Callable[[Callable[[], None]], None],
+        read_past: ReadPast | None,
     ) -> None:
         self._driver = driver
         self._raft = driver.raft
         self._callers = callers
         self.publisher = publisher
         self.is_allowed = is_allowed
-        self._run_off_hub = run_off_hub
-        self.inline_count = 0
-        """Reads under a lease in their callers' threads. These add to it without a lock, so it may miss some."""
-        self.asked_count = 0
-        """Reads that this node could not answer under a read lease. Any thread may read it."""
-        self._queued_count = 0
+        self._inbox = inbox
+        self._applier = applier
+        self._readers = readers
+        self._read_past = read_past
+        self.counts = {LeasePath.LOCAL: 0, LeasePath.ASKED: 0}
+        """The number of reads on each path. Several threads add to it without a lock, so it may miss some."""
+        self._passing: list[PassingReads] = []  # queued since the last tick
+        self._passing_before: list[PassingReads] = []  # queued between the last two ticks
         self._count_at_tick = 0
 
     @property
     def local_count(self) -> int:
         """The reads that were answered under the lease, without a message to another member. Any thread."""
-        return self.inline_count + self._queued_count + self.publisher.file_read_count
+        return self.counts[LeasePath.LOCAL] + self.publisher.file_read_count
+
+    @property
+    def asked_count(self) -> int:
+        """The reads that had to ask the leader or a quorum. Any thread."""
+        return self.counts[LeasePath.ASKED]
 
     def take(self, calls: list[Call]) -> list[Call]:
         """Start the lease reads that the read lease covers, and return the other calls, which the leader answers.
@@ -57,19 +74,66 @@ class LeaseReads:
         if not leased or not self.is_allowed():
             return calls
         self._want_lease()
-        until_seconds, read_index = self.publisher.view
-        is_reached = leads or read_index <= raft.last_applied
-        if is_reached and self._driver.clock() < until_seconds:
-            self._queued_count += len(leased)
-            for call in leased:
+        until_seconds, read_index, tail = view = self.publisher.view
+        has_lease = self._driver.clock() < until_seconds
+        others = [call for call in calls if call.consistency is not Consistency.LEASE or (call.forwarded and not leads)]
+        passing: list[Call] = []
+        for call in leased:
+            if has_lease and (leads or read_index <= raft.last_applied):
+                # A client marks its calls as forwarded if it has looked for the leader itself.
+                self._count(call, LeasePath.ASKED if call.forwarded else LeasePath.LOCAL)
                 self._callers.reads.wait_for(read_index, call)
-            taken = set(leased)
-            return [call for call in calls if call not in taken]
-        self.asked_count += len(leased)
-        return calls
+            elif has_lease and tail is not None and _may_try_passing(call):
+                call.lease_path = LeasePath.PASSING
+                passing.append(call)
+            else:
+                self._count(call, LeasePath.ASKED)
+                others.append(call)
+        if passing:
+            reads = PassingReads(passing, partial(self.read_past, view), self._hand_back)
+            self._passing.append(reads)
+            self._readers.read_past(reads)
+        return others
+
+    def _count(self, call: Call, path: LeasePath) -> None:
+        """Count a read, unless this node or the member that forwarded it has done so, or its caller will."""
+        if call.lease_path not in self.counts:
+            call.lease_path = path
+            if call.is_call and not (call.caller is not None and call.caller.is_member):
+                self.counts[path] += 1
+
+    def read_past(self, view: ReadLeaseView, request: bytes) -> bytes | None:
+        """Answer and count a read whose answer the pending entries can't change; otherwise return None.
+
+        Runs wherever process_read may run, and raises the same errors.
+
+        view: a lease that was valid at some time since the read began.
+        """
+        applier = self._applier
+        if view.tail is None or self._read_past is None or applier.state_error:
+            return None
+        applied_index = min(applier.applied_index, view.read_index - 1)
+        pending = view.tail.entries_after(applied_index, applier.cluster_state.time.generation)
+        answer = None if pending is None else self._read_past(request, pending)
+        if answer is not None:
+            self.counts[LeasePath.LOCAL] += 1
+        return answer
+
+    def _hand_back(self, call: Call) -> None:
+        """Return a read to the node loop. Any thread."""
+        inbox = self._inbox
+        inbox.put(call)
+        if inbox.closed and inbox.take_back(call):
+            fail([call], ReadTimeout("the node stopped during the read: ask another node"))
 
     def tick(self) -> None:
-        """Take or keep the lease if there were lease reads since the last tick that the node loop has not seen."""
+        """Take or keep the lease if there were lease reads since the last tick that the node loop has not seen.
+
+        Also take back the reads that have found no reader thread for a whole tick, as the app may block all of them.
+        """
+        for reads in self._passing_before:
+            self._callers.new_reads += reads.claim()
+        self._passing_before, self._passing = self._passing, []
         count = self.local_count
         if count != self._count_at_tick:
             self._count_at_tick = count
@@ -78,5 +142,10 @@ class LeaseReads:
     def _want_lease(self) -> None:
         if self._driver.before_effects is None:  # a node without lease reads does no work for them
             self._driver.before_effects = self.publisher.publish
-            self._run_off_hub(self.publisher.start_sharing)
+            self._applier.queue.put(self.publisher.start_sharing)
         self._driver.step(ReadLeaseWanted())
+
+
+def _may_try_passing(call: Call) -> bool:
+    """Return whether no thread has tried to pass the pending entries for this read. The caller of an InlineRead has."""
+    return call.kind is CallKind.READ and call.lease_path is None and type(call) is not InlineRead

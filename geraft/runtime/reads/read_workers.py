@@ -11,6 +11,7 @@ from geraft.calls.requests import Call
 from geraft.errors import GeraftError, ProposalDropped, ReadFailed, ReadTimeout
 from geraft.rights import AccessRules
 from geraft.runtime.key_authorizer import KeyAuthorizer
+from geraft.runtime.reads.passing_reads import PassingReads
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import monotonic
 from geraft.threads.pool import ThreadPool
@@ -68,6 +69,12 @@ class ReadWorkers:
             queue.put(calls[start : start + self.CHUNK])
             queue = next(self._turns).queue
 
+    def read_past(self, reads: PassingReads) -> None:
+        """Queue the reads if there is room. The caller must claim them if no thread does."""
+        queue = next(self._turns).queue
+        if queue.qsize() < self.WAITING_MAX:
+            queue.put(reads)
+
     @property
     def inside(self) -> bool:
         """Whether the current thread is one of the read workers."""
@@ -113,11 +120,14 @@ class _ReadWorker(WorkerThread):
         return super()._take(item)
 
     def drop(self, item: Any) -> None:
+        if isinstance(item, PassingReads):
+            item = item.claim()
         if isinstance(item, list):
             fail(item, ReadTimeout("the node stopped before process_read got the read: ask another node"))
 
     def work(self, item: Any) -> bool:
-        calls: list[Call] = item
+        is_passing = isinstance(item, PassingReads)
+        calls: list[Call] = item.claim() if is_passing else item
         key_authorizer = self._key_authorizer
         rules = key_authorizer.rules()
         if rules is not None:
@@ -125,7 +135,7 @@ class _ReadWorker(WorkerThread):
         answered: list[Call] = []
         values: list[bytes] = []
         size_bytes = 0
-        process_read = self._app.process_read
+        process_read: Callable[[bytes], bytes | None] = item.read if is_passing else self._app.process_read
         now = monotonic()
         for call in calls:
             if call.deadline < now:  # its caller has stopped waiting
@@ -136,11 +146,14 @@ class _ReadWorker(WorkerThread):
             began = monotonic() if account is not None else 0.0
             try:
                 value = process_read(call.message)
-                if not isinstance(value, bytes):
+                if isinstance(value, bytes):
+                    values.append(value)
+                    answered.append(call)
+                    size_bytes += len(value)
+                elif is_passing:
+                    item.hand_back(call)
+                else:
                     raise TypeError(f"process_read must return bytes, not {type(value).__name__}")
-                values.append(value)
-                answered.append(call)
-                size_bytes += len(value)
             except GeraftError as error:
                 fail([call], error)
             except BaseException as error:  # sys.exit() in process_read must end neither the thread nor the node

@@ -236,7 +236,10 @@ class NodeStatus:
     The processes count without a lock, so the number may be a little too low.
     """
     lease_reads_asked: int = 0
-    """Number of reads with the consistency "lease" that have reached the node while it could not use a read lease."""
+    """Number of reads with the consistency "lease" that had to ask the leader or a quorum.
+
+    The first node that gets a read counts it. On a leader this includes the reads of clients, which always ask it.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

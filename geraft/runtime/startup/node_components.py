@@ -15,6 +15,7 @@ import random
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import cast
 
 from geraft import signals
 from geraft.app import RaftApp
@@ -46,6 +47,7 @@ from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reads.feeds import AppliedLog
 from geraft.runtime.reads.lease_publisher import LeasePublisher, end_earlier_lease
 from geraft.runtime.reads.lease_reads import LeaseReads
+from geraft.runtime.reads.passing_reads import ReadPast
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.measurements import TraceSpans
 from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals, StallReporter
@@ -173,6 +175,11 @@ class NodeComponents:
     def _end_earlier_lease(self) -> None:
         end_earlier_lease(self.storage.lease_path)
 
+    def _find_read_past(self) -> ReadPast | None:
+        """Return the app's function for reads that pass entries. A wrapper has none, as it may change any call."""
+        databases, app = self.extras.databases, cast(object, self.app)
+        return databases._geraft_read_past if databases is not None and databases is app else None
+
     # The core and the node loop
 
     def begin(
@@ -269,9 +276,12 @@ class NodeComponents:
             driver,
             callers,
             self.publisher_kind(self.raft, self.storage.lease_path, may_change_databases, label),
+            inbox,
+            applier,
+            self.readers,
             # A group that may quiesce has no regular heartbeats, which would renew its leases.
             is_allowed=lambda: applier.cluster_state.feature_level >= READ_LEASE_LEVEL and not ticks.may_quiesce,
-            run_off_hub=lambda run: applier.queue.put(run),
+            read_past=self._find_read_past(),
         )
         self.calls = calls = CallHandler(
             driver,

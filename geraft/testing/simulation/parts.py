@@ -25,6 +25,7 @@ from geraft.runtime.applying.applier_events import NodeApplierEvents
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.raft_driver import PeerTransport
 from geraft.runtime.reads.lease_publisher import LeasePublisher
+from geraft.runtime.reads.passing_reads import PassingReads, ReadPast
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshots.snapshot_catalogue import WRONG_STATE
@@ -162,6 +163,7 @@ class DelayedReaders(ReadWorkers):
         super().__init__(app, 0, *others)
         self._read_by = app.process_read
         self._queued: dict[int, list[Call]] = {}
+        self._passing: list[PassingReads] = []
         self._number = 0
 
     def read(self, calls: list[Call]) -> None:
@@ -173,9 +175,23 @@ class DelayedReaders(ReadWorkers):
         calls = self._queued.pop(number)
         finish(calls, [self._read_by(call.message) for call in calls])
 
+    def read_past(self, reads: PassingReads) -> None:
+        self._passing.append(reads)
+        self.server.later(self.server.world.app_seconds(), self._read_past, reads)
+
+    def _read_past(self, reads: PassingReads) -> None:
+        self._passing.remove(reads)
+        for call in reads.claim():
+            if (answer := reads.read(call.message)) is None:
+                self.server.world.count("queued read met a conflicting entry")
+                reads.hand_back(call)
+            else:
+                self.server.world.count("queued read passed pending entries")
+                finish([call], [answer])
+
     def drop_queue(self) -> None:
         """Fail the queued reads, because real read threads also do not run them when the node ends."""
-        for calls in self._queued.values():
+        for calls in (*self._queued.values(), *(reads.claim() for reads in self._passing)):
             fail(calls, ReadTimeout("the node stopped before process_read got the read: ask another node"))
 
 
@@ -412,6 +428,9 @@ class SimulatedParts(NodeComponents):
             self._referee.installed(self.label, own_index, self.registers.cells())
         self.dispatcher.committed_index = self.applied_index
         return snapshot
+
+    def _find_read_past(self) -> ReadPast:
+        return self.registers.read_past
 
     def _end_earlier_lease(self) -> None:
         self._server.lease_file.write(None)

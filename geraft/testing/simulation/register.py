@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from geraft.app import LogTime, MakeSnapshot
 from geraft.core.invariants import InvariantBroken
+from geraft.replicated.pending_entries import PendingEntries
 from geraft.simple import SimpleRaftApp
 from geraft.testing.simulation.app_under_test import AppUnderTest
 
@@ -61,6 +62,11 @@ class Registers(SimpleRaftApp):
 
     def process_read(self, request: bytes) -> bytes:
         return b"%d %d" % self._cells.get(request, Cell())
+
+    def read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
+        """Answer a read, unless a pending command has the same key."""
+        has_conflict = any(command.split(maxsplit=2)[1] == request for command in pending.commands)
+        return None if has_conflict else self.process_read(request)
 
     def snapshot(self) -> bytes:
         return self.cells() + (b"\0" + self._app_under_test.snapshot() if self._app_under_test is not None else b"")

@@ -520,6 +520,9 @@ class SimulatedServer(Server):
                 self._answer_here(call)
             else:
                 self.later(self.world.app_seconds(), self._answer_here, call)
+        elif call.consistency is Consistency.LEASE and (answer := self._local_reads.read_past(call.message)):
+            self.world.count("inline read passed pending entries")
+            finish([call], [answer])
         elif call.consistency is Consistency.LINEARIZABLE and self.can_answer(Consistency.STALE):
             inline = RemoteCall(
                 call.kind,

@@ -158,13 +158,14 @@ class InboundCallStream:
         cancel: Callable[[], object],
         authorizer: Authorizer | None = None,
         identity: TlsIdentity | None = None,
+        from_member: bool = False,
     ) -> None:
         self._cancel = cancel
         self._authorizer = authorizer or Authorizer()
         self._identity = identity
         self._forbidden = forbidden_kinds(identity)
         self._share = share
-        self._caller = RemoteCaller(client_for_key_rules(identity), share.account)
+        self._caller = RemoteCaller(client_for_key_rules(identity), share.account, is_member=from_member)
         self._others: dict[str, RemoteCaller] = {}  # clients whose calls the caller forwards, by name
         self._lock = native_lock()
         self._answers_bytes = 0  # size of calls and answers that the caller has not received yet; needs the lock
@@ -368,7 +369,7 @@ class InboundCallStream:
         """Return the RemoteCaller for a client whose calls are forwarded over this stream."""
         caller = self._others.get(client)
         if caller is None:
-            caller = RemoteCaller(client)
+            caller = RemoteCaller(client, is_member=self._caller.is_member)
             if len(self._others) < OTHERS_MAX:  # the node notices later that further clients are gone
                 self._others[client] = caller
         return caller
@@ -522,7 +523,8 @@ class CallService:
         """Serve one stream. The handler's thread or greenlet sends the answers; a second one reads the calls."""
         bytes_max = announced_bytes_max(context.invocation_metadata() or ())
         try:
-            limit = self.server_limits.forwarders if self._is_of_member(context) else self.server_limits.clients
+            from_member = self._is_of_member(context)
+            limit = self.server_limits.forwarders if from_member else self.server_limits.clients
             identity = self.authorizer.caller(context)  # fails if the connection ended after the role check
         except (AccessDenied, WrongCluster) as error:
             failures.abort(context, error)
@@ -530,7 +532,7 @@ class CallService:
         with self.open.opened(context) as outbox:
             share = self.server_limits.share_for(identity)
             session = InboundCallStream(
-                self.services_of, outbox, bytes_max, share, context.cancel, self.authorizer, identity
+                self.services_of, outbox, bytes_max, share, context.cancel, self.authorizer, identity, from_member
             )
             session.slot = slot = limit.enter(context, session.end_if_idle, client_for_quotas(identity))
             try:

@@ -215,6 +215,7 @@ class FramedCallService:
             connection.outbox.close,
             calls.authorizer,
             identity,
+            from_member,
         )
         calls.open.add(outbox)
         try:
