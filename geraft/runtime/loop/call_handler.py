@@ -16,6 +16,7 @@ from geraft.calls.requests import (
     CallKind,
     Consistency,
     InlineRead,
+    LeasePath,
     check_message_size,
 )
 from geraft.core.effects import (
@@ -331,6 +332,8 @@ class CallHandler:
             if not self._watchdog.apply_error:
                 calls = self.follower_reads.take(calls)
             self._redirect(calls)
+            if any(call.lease_path is LeasePath.ASKED for call in calls):
+                self.follower_reads.ask_commit_index()
             return
         if self._watchdog.apply_error:
             calls = self._fail_if_app_is_stuck(calls)

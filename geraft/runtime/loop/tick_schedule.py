@@ -33,7 +33,7 @@ In a series, the next append will probably carry the commit index. The longer de
 busy machine.
 """
 HOLDER_NOTICE_SECONDS = 0.001
-"""Delay of the commit notice while followers hold read leases. Their reads ask the leader until the notice arrives."""
+"""Delay of the commit notice while followers hold read leases. Conflicting reads ask the leader until it arrives."""
 HOLDER_GAP_SECONDS = 0.015
 """Shortest time between two commits at which holders get that early notice. In a denser series the next entry would
 soon stop their local reads again, and the notices cost a tenth of the rate of writes."""

@@ -139,6 +139,17 @@ class FollowerReads:
         if call.min_index > self._raft.commit_index and (questions := self._questions_in(self._raft.term)) is not None:
             questions.ask(self._pass_commit_index)
 
+    def ask_commit_index(self) -> None:
+        """Ask the leader for its commit index, if this follower has later entries than it knows to be committed.
+
+        Call this when lease reads are forwarded. The answer to a query of a database names an entry that this follower
+        must apply, and to ask only then would take a second round trip. For the same reason the request does not wait
+        for an earlier one.
+        """
+        raft = self._raft
+        if raft.commit_index < raft.log.last_entry.index and self._questions_in(raft.term) is not None:
+            self._transport.ask_read_index(raft.leader_id, raft.term, self._pass_commit_index)
+
     def register(self, reads: list[Call]) -> int:
         """Register the reads, and return a token for them. They wait until take_reply receives that token. On the
         hub."""

@@ -126,14 +126,15 @@ class LeaseReads:
         if inbox.closed and inbox.take_back(call):
             fail([call], ReadTimeout("the node stopped during the read: ask another node"))
 
-    def tick(self) -> None:
-        """Take or keep the lease if there were lease reads since the last tick that the node loop has not seen.
-
-        Also take back the reads that have found no reader thread for a whole tick, as the app may block all of them.
-        """
+    def _take_back_late_reads(self) -> None:
+        """Take back the reads that have found no reader thread for a whole tick, as the app may block all of them."""
         for reads in self._passing_before:
             self._callers.new_reads += reads.claim()
         self._passing_before, self._passing = self._passing, []
+
+    def tick(self) -> None:
+        """Take or keep the lease if there were lease reads since the last tick that the node loop has not seen."""
+        self._take_back_late_reads()
         count = self.local_count
         if count != self._count_at_tick:
             self._count_at_tick = count
