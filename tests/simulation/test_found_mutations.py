@@ -187,6 +187,14 @@ FOUND_AMONG_READ_LEASES = {
     # 6: the switch
     "read leases are granted before their configuration is committed": 600,
     "read leases do not wait for an entry of our term": 300,
+    # 7 and 8: pending entries
+    "an inline read passes entries under a read lease that has ended": 600,
+    "a queued read passes entries under a read lease that has ended": 600,
+    "a read overlooks the first pending entry": 600,
+    "a read overlooks the pending writes of sessions": 600,
+    "a read passes entries that have not arrived": 600,
+    "pending entries are reused for a later read index": 600,
+    "the run of a read lease outlives its term": 600,
 }
 """The same as FOUND, for seeds 2, 5, 8 and so on, in which the nodes take read leases."""
 

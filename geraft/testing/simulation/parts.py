@@ -16,15 +16,16 @@ from blinker import Signal
 from geraft import signals
 from geraft.app import MakeSnapshot, RaftApp
 from geraft.calls.requests import Call
-from geraft.core.entries import EntryBatch, StateHash
+from geraft.core.entries import NO_ENTRY, EntryBatch, StateHash
 from geraft.core.events import EntriesLoaded, Persisted
+from geraft.core.invariants import InvariantBroken
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ReadTimeout, StorageCorrupt, StorageFailed
 from geraft.runtime.applying.applier import Applier, FetchWork
 from geraft.runtime.applying.applier_events import NodeApplierEvents
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.raft_driver import PeerTransport
-from geraft.runtime.reads.lease_publisher import LeasePublisher
+from geraft.runtime.reads.lease_publisher import NO_LEASE, LeasePublisher
 from geraft.runtime.reads.passing_reads import PassingReads, ReadPast
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
@@ -270,6 +271,7 @@ class CheckedPublisher(LeasePublisher):
         self._simulated_file = file
         self._leases = leases
         self._may_change_databases = may_change_database
+        self._shown = 0, NO_ENTRY  # the last run, and the last entry of the log in it
 
     def start_sharing(self) -> None:
         self._memory = self._simulated_file
@@ -278,6 +280,17 @@ class CheckedPublisher(LeasePublisher):
         super().publish()
         self._simulated_file.view = self.view
         self._leases.check(self._simulated_file)
+        if self.view is not NO_LEASE:
+            self._check_entries()
+
+    def _check_entries(self) -> None:
+        """Require that the pending entries end at the read index, and that no entry is replaced within a run."""
+        log, (run, entry), (_, read_index, tail) = self._raft.log, self._shown, self.view
+        if tail is not None and tail.batches[-1].last_entry != (log.term_at(read_index), read_index):
+            raise InvariantBroken(f"the pending entries of {self._label} do not end with its entry {read_index}")
+        if run == self._run and entry.index >= log.base.index and log.term_at(entry.index) != entry.term:
+            raise InvariantBroken(f"{self._label} has replaced entry {entry.index} within one run of its read lease")
+        self._shown = self._run, log.last_entry
 
     def withdraw(self) -> None:
         super().withdraw()
