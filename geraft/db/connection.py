@@ -147,6 +147,9 @@ class Connection(SqliteConnection):
         self._lease: WriteLease | None = None
         self._failure = INTERRUPTED
         """The error of the states ABORTED and FAILED."""
+        self._must_report_failure = False
+        """Whether even a rollback raises that error: the transaction may have read a lost commit, and was ended without
+        an exception in the program."""
         self._statement = _Statement()
         self._watch: object = None
         self._used_at = 0.0
@@ -172,7 +175,7 @@ class Connection(SqliteConnection):
         return self._state in (ABORTED, FAILED)
 
     def close(self) -> None:
-        """Close the connection. An open transaction is rolled back."""
+        """Close the connection. An open transaction is rolled back, which with overlap may raise like rollback()."""
         self._follow_fork()
         super().close()
 
@@ -189,11 +192,17 @@ class Connection(SqliteConnection):
 
     def _close(self) -> None:
         lease, self._lease = self._lease, None
+        base = self._file.head
         self._file.is_discarded = True
         self._db.close()
         self._file.xClose()  # SQLite calls it only once, and an exception may have ended that call
         if lease is not None:
-            self._link.release(lease)
+            try:
+                if lease.base is UNDURABLE and base is not None and self._state is WRITING:
+                    self._link.confirm(lease, base)
+            finally:
+                self._link.release(lease)
+        self._report_failure()
 
     # Exceptions
 
@@ -247,6 +256,12 @@ class Connection(SqliteConnection):
         finally:
             self._is_running = False
 
+    def _report_failure(self) -> None:
+        if self._must_report_failure:
+            self._must_report_failure = False
+            kind, message = self._failure
+            raise kind(f"{message}, and it has read a commit that was not durable yet (overlap)")
+
     def _clean_up(self) -> None:
         """Discard an abandoned transaction in SQLite. May be repeated after an exception."""
         file = self._file
@@ -288,6 +303,7 @@ class Connection(SqliteConnection):
     def _follow_fork(self) -> None:
         if self._link.generation != fork_generation():
             self._lease = self._watch = None  # the lease and the transaction belong to the parent
+            self._must_report_failure = False
             if self._is_running:  # SQLite is in the middle of a statement that only the parent can finish
                 never_free(self)
                 self._is_closed = self._is_released = True
@@ -325,6 +341,7 @@ class Connection(SqliteConnection):
             if self._file.head is not None:
                 message = f"the transaction was ended, as it was idle for {self._idle_seconds:g} s (idle_seconds)"
                 self._failure = TransactionAborted, message
+                self._must_report_failure = self._lease is not None and self._lease.base is UNDURABLE
                 self._state, self._lease = ABORTED, None
                 with contextlib.suppress(StorageError):
                     self._file.end()
@@ -342,9 +359,11 @@ class Connection(SqliteConnection):
         keyword = self._statement.keyword
         if self._state is FAILED:
             if keyword != "ROLLBACK":
+                self._must_report_failure &= keyword == "ROLLBACK TO"  # Django drops the error of that statement
                 kind, message = self._failure
                 raise kind(f"{message}: roll back before the next statement")
             self._state = READY
+            self._report_failure()
             return None  # type: ignore[return-value]  # the adapter expects that
         is_query = keyword in ("SELECT", "VALUES")
         if is_query and (self._file.head is None or not self._db.in_transaction):

@@ -224,7 +224,8 @@ class Dialect(SQLiteDialect_pysqlite):
             dbapi_connection.commit()
         except BaseException:
             # SQLAlchemy takes the transaction as ended. SQLite keeps it open, and with it the write lease.
-            with suppress(sqlite3.Error):
+            # The rollback raises if a deferred constraint has failed because of a lost commit (rule 29).
+            with suppress(sqlite3.ProgrammingError):  # the connection is closed
                 dbapi_connection.rollback()
             raise
 

@@ -20,6 +20,7 @@ from unittest.mock import Mock, patch
 import pytest
 import sqlalchemy as sa
 from test_db_transactions import lose_lease, rows, status
+from undurable_commits import undurable
 
 import geraft
 import geraft.db
@@ -41,10 +42,8 @@ from geraft.errors import (
 )
 from geraft.kv import KeyValueApp
 from geraft.node.attached_routes import AttachedRoute
-from geraft.pages.app import DatabasesApp
 from geraft.pages.commands import QUEUE_LEVEL, decode_commit
 from geraft.pages.leases import local_writers, write_leases
-from geraft.pages.leases.write_queue import WriteQueue
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.sessions import SessionTable
 from geraft.rights import changed
@@ -242,32 +241,6 @@ def test_overlap_must_be_a_truth_value(store: Any) -> None:
 # Commits that are not durable yet
 
 
-@contextmanager
-def undurable(writer: Connection, script: str, pool: ThreadPoolExecutor, *, is_lost: bool) -> Iterator[threading.Event]:
-    """Append the commit of the script, and keep it from being applied until the event is set or the block ends.
-
-    The leader can't foresee its result either, as if an earlier entry were still to be applied.
-    """
-    has_arrived, may_apply, commit = threading.Event(), threading.Event(), DatabasesApp._commit
-
-    def commit_late(*arguments: Any) -> bool:
-        if not has_arrived.is_set():
-            has_arrived.set()
-            assert may_apply.wait(30)
-            if is_lost:
-                return False
-        return commit(*arguments)
-
-    with patch.object(DatabasesApp, "_commit", commit_late), patch.object(WriteQueue, "foresee"):
-        done = pool.submit(writer.executescript, f"BEGIN; {script}; COMMIT")
-        assert has_arrived.wait(30)
-        try:
-            yield may_apply
-        finally:
-            may_apply.set()
-        assert isinstance(done.exception(), TransactionAborted) is is_lost
-
-
 def test_rule_29_only_a_writer_that_overlaps_reads_an_undurable_commit(
     store: Any, name: str, connect: Connect, pool: ThreadPoolExecutor
 ) -> None:
@@ -300,18 +273,6 @@ def test_rule_29_transaction_ends_only_when_what_it_has_read_is_durable(
     else:
         ended.result()
         assert rows(connect(), "SELECT v FROM added") == [(1,), (2,)][: 1 + ending.startswith("INSERT")]
-
-
-def test_rule_29_error_of_a_statement_is_not_based_on_a_lost_row(connect: Connect, pool: ThreadPoolExecutor) -> None:
-    overlapping, insert = connect(overlap=True), "INSERT INTO t VALUES (?, 1)"
-    overlapping.execute(insert, (3,))  # a prepared statement takes the lease without a read before it
-    with undurable(connect(), "INSERT INTO t VALUES (2, 0)", pool, is_lost=True) as may_apply:
-        confirm = overlapping._link.confirm
-        with (
-            patch.object(overlapping._link, "confirm", lambda *ended: (may_apply.set(), confirm(*ended))),
-            pytest.raises(TransactionAborted, match="overlap"),
-        ):
-            overlapping.execute(insert, (2,))
 
 
 def test_writers_that_overlap_build_on_commits_that_cut_and_grow_the_file(

@@ -273,10 +273,12 @@ class BaseConnection:
         self._check_usable()
         if self._autocommit is True:
             return
-        if self._is_in_transaction():
-            self._run_sql(sql)
-        if self._autocommit is False:
-            self._run_sql("BEGIN")
+        try:
+            if self._is_in_transaction():
+                self._run_sql(sql)
+        finally:  # a ROLLBACK that raises has ended the transaction too
+            if self._autocommit is False and not self._is_in_transaction():
+                self._run_sql("BEGIN")
 
     def _needs_implicit_begin(self) -> bool:
         return (

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import django
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import request_finished, request_started
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from django.db.backends.sqlite3 import _functions, base, features, operations
 from django.db.backends.utils import debug_transaction
 from django.utils.asyncio import async_unsafe
@@ -92,6 +92,10 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
 
     _pending_request = ""
     """The method and path of a request that has started in this thread, and has not used the database yet."""
+    _is_begun_by_atomic = False
+    """Whether atomic() has begun the transaction. Unlike in_atomic_block, this is still true during its rollback."""
+    _rollback_error: Exception | None = None
+    """The error of that rollback, until atomic() turns autocommit on again."""
 
     def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
         options.prepare(settings_dict)
@@ -181,6 +185,26 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         begin = f"BEGIN {self.transaction_mode or ''}".strip()
         with debug_transaction(self, begin), self.wrap_database_errors:
             self.connection.deferred.defer(begin)
+
+    def rollback(self) -> None:
+        """Roll back. With overlap, this raises unless the rows that the transaction has read are durable (rule 29).
+
+        atomic() would drop that error, so its next and last call, set_autocommit(), raises the error instead.
+        """
+        try:
+            super().rollback()
+        except OperationalError as error:
+            super().rollback()  # the transaction has ended, but Django still has its flags and on_commit functions
+            if not self._is_begun_by_atomic:
+                raise
+            self._rollback_error = error
+
+    def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
+        error, self._rollback_error = self._rollback_error, None
+        super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
+        self._is_begun_by_atomic = force_begin_transaction_with_broken_autocommit
+        if error is not None:
+            raise error
 
     def _set_autocommit(self, autocommit: bool) -> None:
         if autocommit:  # sqlite3 commits here
