@@ -3,7 +3,7 @@
 A list shows the order of its appends, and a read shows the appends before it. Together they give the dependencies
 between transactions. A history is strictly serializable if these dependencies and real time form no cycle.
 
-A cache keeps only the last value of a key, so its histories go to geraft.testing.linearizability instead.
+A cache keeps only the last value of a key, so its histories go to cache_history.py instead.
 """
 
 from __future__ import annotations
@@ -13,13 +13,9 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 from typing import Any, NamedTuple
-
-from geraft.testing import models
-from geraft.testing.linearizability import Operation, Verdict, check
 
 Edges = list[tuple[object, object]]
 
@@ -49,6 +45,10 @@ class Transaction:
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> Transaction:
         return cls(**{**fields, "reads": [Read(*read) for read in fields["reads"]]})
+
+    @property
+    def writes(self) -> bool:
+        return bool(self.appends)
 
     def appended_to(self, key: int) -> list[str]:
         return [value for other, value in self.appends if other == key]
@@ -145,26 +145,6 @@ class Checker:
             if count := bisect_left(ends, one.began):
                 edges.append((ends[count - 1], one.id))
         return edges
-
-
-def cache_violations(history: Sequence[Transaction]) -> list[str]:
-    """Return a counterexample for each key that is not a linearizable register. An append sets its key."""
-    by_key: dict[int, list[Operation]] = defaultdict(list)
-    for one in history:
-        if one.outcome == "failed":
-            continue
-        returned = one.ended if one.outcome == "committed" else None
-        call = partial(Operation, client=one.id, called=one.began, returned=returned)
-        for key, value in one.appends:
-            by_key[key].append(call(input=models.Write(value)))
-        for read in one.reads:
-            by_key[read.key].append(call(input=models.Read(), output=" ".join(read.values)))
-    reports = {key: check(operations, models.Register("")) for key, operations in by_key.items()}
-    return [
-        f"{report.verdict.value}: key {key} is {report}"
-        for key, report in reports.items()
-        if report.verdict is not Verdict.OK
-    ]
 
 
 def _before_own_appends(read: Read) -> list[str]:

@@ -1,4 +1,6 @@
-"""Runs six workers (list_worker.py) on three nodes under faults, and checks their history (list_history.py).
+"""Runs six workers (list_worker.py) on three nodes under faults, and checks their history.
+
+list_history.py checks the transactions of a database, and cache_history.py the calls of a cache.
 
 Two workers open each node's directory: one runs the node, and the other is attached. The modes with read leases
 add a reader to each machine. The seed decides the plan of faults, not their effects. After a failure, the directory
@@ -28,8 +30,10 @@ from random import Random
 from typing import Any, NamedTuple
 
 import list_worker
-from list_history import Checker, Read, Transaction, cache_violations
-from list_worker import LEASE_MODES
+from cache_calls import make_call, open_cache
+from cache_history import READS, WRITES, CacheCall, cache_violations, count_situations
+from list_history import Checker, Read, Transaction
+from list_worker import CACHE_MODES, LEASE_MODES
 
 import geraft
 import geraft.db
@@ -55,14 +59,18 @@ LEASE_FAULTS = (
 )
 """The faults of the modes with read leases. "orphan" kills all workers that could run the node, while the reader of
 that machine lives on. After "kill", the other worker takes the node over."""
+CACHE_FAULTS = ("outrun follower", *LEASE_FAULTS, "outrun leader")
+"""The action "outrun" cuts a node off until it needs a snapshot, while its processes live on with their kept values."""
+CACHE_SITUATIONS = (*READS, *WRITES, "expiries of kept values")
 COMMITS_BETWEEN_FAULTS = 10
+SPARSE_COMMITS_BETWEEN_FAULTS = 2
 LOCAL_READS_BETWEEN_FAULTS = 100
 FAULT_SECONDS_MAX = 3.5
 PATIENCE_SECONDS = 60.0
 
 
 def plan_faults(mode: str, count: int, seed: int) -> list[str]:
-    faults = LEASE_FAULTS if mode in LEASE_MODES else FAULTS
+    faults = CACHE_FAULTS if mode in CACHE_MODES else LEASE_FAULTS if mode in LEASE_MODES else FAULTS
     return Random(seed).sample([faults[number % len(faults)] for number in range(count)], count)
 
 
@@ -71,7 +79,7 @@ class Outcome(NamedTuple):
 
     counts: of outcomes, errors, faults and events. "reads" are the transactions that have read, and "local reads" those
     of them that a read lease has covered.
-    longest_pause_seconds: between two commits of appends.
+    longest_pause_seconds: between two committed writes.
     """
 
     violations: list[str]
@@ -85,7 +93,7 @@ class WorkerProcess:
     def __init__(self, settings: list_worker.Settings) -> None:
         self.settings, self.node = settings, Path(settings.directory).name
         self.log = Path(f"{settings.directory}-{settings.name}.log")
-        self.transactions: dict[str, Transaction] = {}
+        self.transactions: dict[str, Transaction | CacheCall] = {}
         self.counts: Counter[str] = Counter()
         self._journal, self._read_bytes = self.log.with_suffix(".journal"), 0
         self._journal.touch()
@@ -109,8 +117,10 @@ class WorkerProcess:
             if "event" in line:
                 self.counts[line["event"]] += line.get("count", 1)
             else:
-                one = self.transactions[line["id"]] = Transaction.from_json(line)
-                self.counts["committed writes"] += one.outcome == "committed" and bool(one.appends)
+                one = CacheCall(**line) if self.settings.mode in CACHE_MODES else Transaction.from_json(line)
+                self.transactions[one.id] = one
+                self.counts["committed writes"] += one.outcome == "committed" and one.writes
+                self.counts["kept reads"] += line.get("is_kept", False)
 
     def is_idle(self) -> bool:
         return all(one.ended < math.inf for one in self.transactions.values())
@@ -136,9 +146,13 @@ class Run:
         self._workers: list[WorkerProcess] = []
         self._counts: Counter[str] = Counter()
         self._has_leases = mode in LEASE_MODES
+        self._has_cache = mode in CACHE_MODES
 
-    def run(self, faults: Iterable[str]) -> Outcome:
-        """Inject the faults. It is a violation if a worker fails, or if writes no longer commit after a fault."""
+    def run(self, faults: Iterable[str], situations: Sequence[str] = CACHE_SITUATIONS) -> Outcome:
+        """Inject the faults. It is a violation if a worker fails, or if writes no longer commit after a fault.
+
+        situations: a run on a cache goes on until count_situations has found each of these.
+        """
         members, found = self._members, []
         with Links() as self._links, geraft.Client(list(members.values())) as self._client, ExitStack() as stack:
             stack.callback(lambda: self._kill(*self._workers))
@@ -156,6 +170,8 @@ class Run:
                     self._inject(*fault.split())
                     self._counts[fault] += 1
                     self._wait_for_progress()
+                if self._has_cache:
+                    self._wait_for_situations(situations)
                 self._rest(self._workers)
             except AssertionError as error:
                 found.append(f"no progress: {error}")
@@ -214,15 +230,35 @@ class Run:
             self._wait_until(f"more {event}", lambda: count() > last_count)
 
     def _wait_for_commits(self) -> None:
-        self._wait_for_more("committed writes", COMMITS_BETWEEN_FAULTS)
+        count = SPARSE_COMMITS_BETWEEN_FAULTS if self._mode == "sparse cache" else COMMITS_BETWEEN_FAULTS
+        self._wait_for_more("committed writes", count)
 
     def _wait_for_progress(self) -> None:
         """Wait for commits. With read leases, also wait until all nodes hold one, so that a fault hits a holder."""
+        if self._has_cache:
+            self._wait_for_kept_reads()
         self._wait_for_commits()
         if self._has_leases:
             self._wait_for_more("local reads of followers", LOCAL_READS_BETWEEN_FAULTS)
             files = [LeaseFileReader(self._lease_path(id)) for id in self._members]
             self._wait_until("all nodes hold read leases", lambda: None not in [file.read() for file in files])
+
+    def _wait_for_kept_reads(self) -> None:
+        """Wait until kept values answer a read in each worker. Writes pause, as they could outpace a slow machine."""
+        self._wait_for_commits()
+        before = {worker: worker.counts["kept reads"] for worker in self._workers}
+        self._order("read")
+        self._wait_until(
+            "each worker reads kept values", lambda: all(one.counts["kept reads"] > before[one] for one in before)
+        )
+        self._order("write")
+
+    def _wait_for_situations(self, situations: Sequence[str]) -> None:
+        def has_all() -> bool:
+            counts = count_situations(self._history())
+            return all(counts[name] for name in situations)
+
+        self._wait_until(f"the history has each of {situations}", has_all)
 
     def _lease_path(self, id: str) -> str:
         return str(self._directory / id / "log.db.lease")
@@ -258,6 +294,8 @@ class Run:
             self._replace(killed)
         elif action == "orphan":
             self._orphan_reader(worker.node, seconds)
+        elif action == "outrun":
+            self._outrun(worker)
         elif action == "transfer":
             self._wait_until("the leadership is transferred", lambda: self._client.transfer_leadership() is None)
         elif victim == "holder":
@@ -300,6 +338,19 @@ class Run:
         self._counts["local reads of dead nodes"] += memory.read_count - before
         self._replace(killed)
 
+    def _outrun(self, owner: WorkerProcess) -> None:
+        """Make the node of this worker, which holds a read lease, install a snapshot without a restart."""
+        before = owner.counts["snapshot_installed"]
+        pairs = [pair for pair in permutations(self._members, 2) if owner.node in pair]
+        with self._links.cut(pairs):
+            # Each caller may yet report one write that the node has received.
+            self._wait_for_more("committed writes", list_worker.WORKERS * list_worker.THREADS)
+            self._compact_logs_without(owner.node)
+            for pair in pairs:
+                self._links.reset(*pair)  # the links would deliver the entries that they have held back
+        self._wait_until("the holder installs a snapshot", lambda: owner.counts["snapshot_installed"] > before)
+        self._counts["snapshots on holders"] += 1
+
     def _compact_logs_without(self, id: str) -> None:
         """Make the node need a snapshot. The others keep their logs from the older of two snapshots on."""
         for _ in range(2):
@@ -329,21 +380,25 @@ class Run:
                 raise sqlite3.DatabaseError(report)
             return last, hashlib.sha256(connection.serialize()).digest()
 
-    def _read_cache(self, id: str) -> Transaction:
-        """Return a transaction that reads each key that a worker has tried to set."""
-        keys = {key for worker in self._started for one in worker.transactions.values() for key, _ in one.appends}
+    def _read_cache(self, id: str) -> Iterator[CacheCall]:
+        """Read each pair of keys that a worker has used."""
         with geraft.open(self._directory / id, Structures, role="attach") as store:
-            began = time.monotonic()
-            values = store.with_options(consistency="lease").cache(list_worker.CACHE).get_many(keys)
-            reads = [Read(key, values.get(key, "").split(), began) for key in keys]
-            return Transaction(id, began, time.monotonic(), "committed", reads=reads)
+            cache = open_cache(store)
+            for pair in {one.pair for one in self._history()}:
+                last = CacheCall(id, time.monotonic(), outcome="committed", pair=pair)
+                last.result = make_call(cache, last)
+                last.ended = time.monotonic()
+                yield last
+
+    def _history(self) -> list[Any]:
+        return [one for worker in self._started for one in worker.transactions.values()]
 
     def _judge(self, found: list[str]) -> Outcome:
         last_reads, digests = [], set()
         for id in self._members:
             try:
                 last, digest = self._read_node(id)
-                last_reads.append(self._read_cache(id) if self._mode == "lease cache" else last)
+                last_reads += self._read_cache(id) if self._has_cache else [last]
                 digests.add(digest)
             except (sqlite3.Error, GeraftError) as error:
                 found.append(f"unreadable node: {id} raises {error!r}")
@@ -351,18 +406,19 @@ class Run:
             found.append("unequal pages: the nodes have different hashes")
         for worker in self._started:
             worker.read_journal()
-        history = [one for worker in self._started for one in worker.transactions.values()] + last_reads
+        history = self._history() + last_reads
         history.sort(key=lambda one: one.began)
         (self._directory / "history.jsonl").write_text("".join(f"{json.dumps(vars(one))}\n" for one in history))
-        if self._mode == "lease cache":
+        if self._has_cache:
+            self._counts += count_situations(history)
             found += cache_violations(history)
         elif last_reads:
             checker = Checker(history, {read.key: read.values for read in last_reads[-1].reads})
             found += checker.violations(is_read_committed=self._mode == "read committed")
         counts = sum((one.counts for one in self._started), self._counts + Counter(one.outcome for one in history))
-        counts["reads"] = sum(bool(one.reads) for one in history)
+        counts["reads"] = sum(not one.writes if self._has_cache else bool(one.reads) for one in history)
         found += [f"{name}: {counts[name]} times" for name in ("state_diverged", "apply_failed") if counts[name]]
-        commits = sorted(one.ended for one in history if one.outcome == "committed" and one.appends)
+        commits = sorted(one.ended for one in history if one.outcome == "committed" and one.writes)
         pause = max((later - earlier for earlier, later in pairwise(commits)), default=math.inf)
         return Outcome(found, dict(sorted(counts.items())), round(pause, 1))
 

@@ -3,7 +3,8 @@
 Its argument is a Settings in JSON. Lines on stdin: "freeze" makes it stop itself (SIGSTOP) before its next commit of an
 append, "rest" suspends its transactions, and "work" resumes them. It exits when stdin closes.
 
-In the mode "lease cache", each transaction is one call of a cache, and an append stands for setting its key.
+In CACHE_MODES, the calls of cache_calls.py take the place of transactions. The line "read" suspends the writes among
+them, and "write" resumes these.
 """
 
 from __future__ import annotations
@@ -18,11 +19,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from random import Random
 from typing import Any, NamedTuple
 
+import cache_calls
 from list_history import Read, Transaction
 
 import geraft
@@ -35,12 +38,10 @@ from geraft.structures import Structures
 
 CONFIG = geraft.Config(compaction_log_bytes=300_000, trailing_entries=10, state_check_entries=100)
 WORKERS, THREADS = 6, 2
-LEASE_MODES = ("lease", "lease cache")
+CACHE_MODES = tuple(cache_calls.LOADS)
+LEASE_MODES = ("lease", *CACHE_MODES)
 READERS = 3
 """In these modes, each machine has a further worker that only reads, and that never takes its node over."""
-CACHE = "history"
-CACHE_WRITE_SHARE = 0.2
-"""A follower's first read after a write often asks the leader, so more writes would leave few local reads."""
 SCHEMA = """CREATE TABLE IF NOT EXISTS lists (id INTEGER PRIMARY KEY, items TEXT, padding DEFAULT (zeroblob(3000)));
 CREATE TABLE IF NOT EXISTS ballast (id INTEGER PRIMARY KEY, data BLOB)"""
 """Each list has a page of its own, so a commit on a wrong base mixes the pages of two versions."""
@@ -146,6 +147,7 @@ class Worker:
         self._settings = settings
         self._journal = os.open(f"{settings.directory}-{settings.name}.journal", os.O_WRONLY | os.O_APPEND)
         self._works, self._freezes = threading.Event(), threading.Semaphore(0)
+        self._only_reads = threading.Event()
 
     def _note(self, **line: Any) -> None:
         os.write(self._journal, json.dumps(line).encode() + b"\n")
@@ -165,7 +167,7 @@ class Worker:
             Structures,
             id=id,
             members=settings.members,
-            config=CONFIG,
+            config=replace(CONFIG, trailing_entries=1) if settings.mode == "sparse cache" else CONFIG,
             role="attach" if settings.is_reader else "",
             timeout_seconds=120,
         )
@@ -173,9 +175,12 @@ class Worker:
             threading.Thread(target=self._count_local_reads, args=(store.node,), daemon=True).start()
         if settings.mode == "read committed":
             DjangoDriver.set_up(store, settings.directory)
+        if settings.mode in CACHE_MODES:
+            cache_calls.mark_kept_reads()
         for thread in range(THREADS):
             threading.Thread(target=self._call, args=(store, thread), daemon=True).start()
         orders = {"work": self._works.set, "rest": self._rest, "freeze": self._freezes.release}
+        orders |= {"read": self._only_reads.set, "write": self._only_reads.clear}
         for line in sys.stdin:
             orders[line.strip()]()
 
@@ -197,8 +202,8 @@ class Worker:
     def _call(self, store: Structures, thread: int) -> None:
         settings = self._settings
         run_once: Callable[[Random, str], None]
-        if settings.mode == "lease cache":
-            run_once = partial(self._call_cache, store.with_options(consistency="lease").cache(CACHE))
+        if settings.mode in CACHE_MODES:
+            run_once = partial(self._call_cache, cache_calls.open_cache(store))
         elif settings.mode == "read committed":
             run_once = partial(self._run_transaction, DjangoDriver())
         else:
@@ -208,7 +213,10 @@ class Worker:
         for number in count():
             self._works.wait()
             round, seconds = divmod(time.monotonic(), ROUND_SECONDS)
-            if settings.is_reader:
+            if settings.mode in CACHE_MODES:
+                if random.random() < 0.3:  # calls come in runs, as those of a request do
+                    time.sleep(random.uniform(0, 0.15))
+            elif settings.is_reader:
                 time.sleep(random.uniform(0, 0.05))  # about twenty reads in each lease
             elif seconds > BURST_SECONDS:
                 time.sleep(random.uniform(0, 0.3))  # so that the queue of writers is sometimes empty
@@ -218,16 +226,13 @@ class Worker:
                 run_once(random, f"{settings.name}.{thread}.{number}")
 
     def _call_cache(self, cache: Any, random: Random, id: str) -> None:
-        one = Transaction(id, time.monotonic())
-        key = _draw_key(one, random)
-        if not self._settings.is_reader and random.random() < CACHE_WRITE_SHARE:
-            one.appends.append((key, id))
-        self._note(**vars(one))
+        settings = self._settings
+        may_write = not (settings.is_reader or self._only_reads.is_set())
+        one = cache_calls.draw_call(id, random, cache_calls.LOADS[settings.mode], may_write=may_write)
+        if one.writes:
+            self._note(**vars(one))
         try:
-            if one.appends:
-                cache.set(key, id)
-            else:
-                one.reads.append(Read(key, cache.get(key, "").split(), one.began))
+            one.result = cache_calls.make_call(cache, one)
             one.outcome = "committed"
         except GeraftError as error:
             one.outcome = "failed" if isinstance(error, NothingHappened) else "unknown"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import pytest
 from broken_package import ROOT, module_of
-from list_history import Checker, Read, Transaction, cache_violations
+from cache_history import CacheCall, cache_violations, count_situations
+from list_history import Checker, Read, Transaction
 from list_run import MODES, Run, plan_faults
-from list_worker import LEASE_MODES
+from list_worker import CACHE_MODES
 
 RENUMBER = [
     "pages/app.py",
@@ -19,6 +21,13 @@ RENUMBER = [
 """A mutation that gives a commit the next version. Without it, the page store detects an outdated commit itself."""
 IGNORE_HOLDERS = ["core/read_leases.py", "if raft.now < holder.until_seconds:", "if False:"]
 """A mutation with which the leader commits without waiting for the holders of read leases."""
+KEPT_VALUES = "frameworks/kept_values.py"
+CACHE_MUTATIONS = {
+    "read_index is ignored": [KEPT_VALUES, "lease.read_index > validity.last_index", "False"],
+    "commit_index is compared": [KEPT_VALUES, "lease.read_index >", "lease.commit_index >"],
+    "changed keys stay": [KEPT_VALUES, "_drop(answer.changed_keys)", "_drop(answer.changed_keys and [])"],
+    "unknown changes drop nothing": [KEPT_VALUES, "_drop(answer.changed_keys)", "_drop(answer.changed_keys or [])"],
+}
 
 
 @pytest.mark.slow
@@ -38,11 +47,11 @@ def test_mixed_writers_survive_a_muted_leader_a_killed_leader_and_a_killed_machi
         ("lease", ["orphan follower", "kill leader"]),
         ("lease cache", ["cut follower", "transfer leader", "kill leader"]),
     ],
-    ids=LEASE_MODES,
+    ids=["lease", "lease cache"],
 )
 def test_rule_33_history_of_lease_reads_has_no_violation(tmp_path: Path, mode: str, faults: list[str]) -> None:
     """The run also fails unless followers answer a hundred reads under their leases before and after each fault."""
-    assert Run(tmp_path, mode, seed=1).run(faults).violations == []
+    assert Run(tmp_path, mode, seed=1).run(faults, situations=()).violations == []
 
 
 @pytest.mark.long
@@ -56,7 +65,9 @@ def test_history_has_no_violation_under_50_faults(tmp_path: Path, mode: str) -> 
     outcome = Run(tmp_path, mode, seed=2).run(plan_faults(mode, 50, seed=2))
     print(outcome)
     assert outcome.violations == []
-    if mode == "lease":  # a dead node answers no read of a cache
+    if mode in CACHE_MODES:
+        assert all(outcome.counts[name] for name in ("kept reads", "expiries of kept values", "snapshots on holders"))
+    if mode in ("lease", "sparse cache"):  # in a steady stream, a node usually dies with a pending entry
         assert outcome.counts["local reads of dead nodes"]
 
 
@@ -69,6 +80,7 @@ def test_history_has_no_violation_under_50_faults(tmp_path: Path, mode: str) -> 
         ("lease", "orphan follower", "real time"),
         ("lease", "cut follower", "real time"),
         ("lease cache", "cut follower", "illegal"),
+        ("sparse cache", "cut follower", "illegal"),
     ],
 )
 def test_rule_33_history_detects_a_leader_that_does_not_wait_for_holders(
@@ -79,8 +91,17 @@ def test_rule_33_history_detects_a_leader_that_does_not_wait_for_holders(
     assert kinds_of(found) == {expected}
 
 
+@pytest.mark.long
+@pytest.mark.real_limits
+@pytest.mark.linux
+@pytest.mark.parametrize("name", CACHE_MUTATIONS)
+def test_rule_37_history_detects_stale_kept_values(tmp_path: Path, name: str) -> None:
+    run = Run(tmp_path, "sparse cache", seed=1, mutations=[CACHE_MUTATIONS[name]])
+    assert "illegal" in kinds_of(run.run(["outrun follower", "cut follower"]).violations)
+
+
 def test_mutations_apply() -> None:
-    for file, old, _ in (RENUMBER, IGNORE_HOLDERS):
+    for file, old, _ in (RENUMBER, IGNORE_HOLDERS, *CACHE_MUTATIONS.values()):
         assert (ROOT / "geraft" / file).read_text().count(old) == 1
 
 
@@ -158,15 +179,41 @@ def test_checker_names_each_kind_of_violation(
     assert kinds_of(checker.violations(is_read_committed=True)) == {read_committed} - {""}
 
 
+def called(method: str, at: float, result: Any = None, outcome: str = "committed", **fields: Any) -> CacheCall:
+    """Return a call of one second."""
+    return CacheCall(f"{method} at {at}", at, at + 1, outcome, method, result=result, **fields)
+
+
+SET = called("set", 0, value=1000)
+UNKNOWN_SET = called("set", 0, value=1000, outcome="unknown")
+EXPIRING_SET = called("set", 0, value=1000, ttl_seconds=3)
+
+
 @pytest.mark.parametrize(
     ("history", "expected"),
     [
-        ([ran("1+a"), ran("1="), ran("1=a", at=2), ran("2=", at=2)], ""),
-        ([ran("1+a", outcome="unknown"), ran("1=", at=2), ran("1=a", at=4)], ""),
-        ([ran("1+a"), ran("1+b", at=2), ran("1=a", at=4)], "illegal"),
-        ([ran("1+a", outcome="failed"), ran("1=a", at=2)], "illegal"),
-        ([ran("1+a", outcome="unknown"), ran("1=a"), ran("1=", at=2)], "illegal"),
+        ([SET, called("get", 0, [None]), called("get_many", 2, [1000, None]), called("get", 2, [None], pair=1)], ""),
+        ([SET, called("add", 2, False, value=2000), called("incr", 4, 1001), called("delete", 6, True)], ""),
+        ([UNKNOWN_SET, called("get", 2, [None]), called("get", 4, [1000])], ""),
+        ([EXPIRING_SET, called("incr", 2, 1001), called("get", 9, [1001]), called("get", 11, [None])], ""),
+        ([SET, called("set", 2, value=2000), called("get", 4, [1000])], "illegal"),
+        ([SET, called("get", 2, [None])], "illegal"),
+        ([SET, called("incr", 2, 1002)], "illegal"),
+        ([SET, called("clear", 2, pair=1), called("get", 4, [1000])], "illegal"),
+        ([called("set", 0, value=1000, outcome="failed"), called("get", 2, [1000])], "illegal"),
+        ([called("set_many", 0, value=1000), called("get_many", 0, [1000, None])], "illegal"),
+        ([UNKNOWN_SET, called("get", 0, [1000]), called("get", 2, [None])], "illegal"),
+        ([EXPIRING_SET, called("get", 4, [None]), called("get", 6, [1000])], "illegal"),
+        ([EXPIRING_SET, called("delete", 6, False, pair=1), called("get", 8, [1000])], "expired value"),
     ],
 )
-def test_check_of_a_cache_finds_stale_and_uncommitted_values(history: list[Transaction], expected: str) -> None:
+def test_check_of_a_cache_finds_stale_and_uncommitted_values(history: list[CacheCall], expected: str) -> None:
     assert kinds_of(cache_violations(history)) == {expected} - {""}
+
+
+@pytest.mark.parametrize(
+    ("is_kept", "method", "count"), [(True, "get", 1), (False, "get", 0), (True, "delete", 0), (True, "clear", 0)]
+)
+def test_expiry_counts_only_if_a_kept_value_ends_by_itself(is_kept: bool, method: str, count: int) -> None:
+    calls = [called("get", 2, [1000], is_kept=is_kept), called(method, 4, [None]), called("get", 6, [None])]
+    assert count_situations([EXPIRING_SET, *calls])["expiries of kept values"] == count
