@@ -48,15 +48,14 @@ from models import (
     Cluster,
     Machine,
     find_postgresql,
-    source_tree,
     sqlite_machine,
     start_postgresql,
     start_process,
 )
+from processes import Process, Processes, source_tree
 from relay import Relay
 from run_limits import MB, parse_and_supervise
 from usage import Sampler, wait_until_idle
-from web_worker import Process, Processes
 
 SIDES = (GERAFT, BASELINE, POSTGRESQL, SQLITE)
 QUERIES = {

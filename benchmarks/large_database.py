@@ -40,11 +40,11 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from models import GERAFT_DATABASE, MISSING, Cluster, source_tree, start_process
+from models import GERAFT_DATABASE, MISSING, Cluster, start_process
+from processes import Process, Processes, source_tree
 from relay import Relay
 from run_limits import MB, parse_and_supervise
 from usage import Sampler, sizes_below, wait_until_idle
-from web_worker import Process, Processes
 
 from geraft import Client
 from geraft.testing.cluster import free_addresses

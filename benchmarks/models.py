@@ -36,7 +36,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import os
 import pwd
 import shutil
@@ -52,9 +51,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nodes import IDS
+from processes import Process, Processes, environment_for, free_ports, source_tree
 from relay import Relay
 from run_limits import parse_and_supervise
-from web_worker import Process, Processes, free_ports
 
 from geraft import Client
 from geraft.testing.cluster import free_addresses, wait_until
@@ -88,30 +87,9 @@ Workers = dict[str, list[Process]]
 """The processes of one column, by layout."""
 
 
-def source_tree(argument: str) -> Path:
-    """Convert an argument of the command line that names the source of another version of geraft."""
-    tree = Path(argument).resolve()
-    if not (tree / "plugins" / "geraft-django" / "geraft_django").is_dir():
-        raise argparse.ArgumentTypeError(f"must be a source tree of geraft with its plugins, and {argument} is not")
-    return tree
-
-
-def environment_for(tree: Path | None) -> dict[str, str]:
-    """Return the environment of a process that imports the geraft of this source tree, or else the installed one."""
-    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}  # or each process would compile all modules again
-    if tree:
-        environment["PYTHONPATH"] = f"{tree}{os.pathsep}{tree / 'plugins' / 'geraft-django'}"
-    return environment
-
-
 def launch(processes: Processes, kind: str, *arguments: object, tree: Path | None = None) -> Process:
-    """Start a process of model_processes.py, whose first answer means that it is ready.
-
-    tree: the source tree whose geraft the process imports, instead of the installed one.
-    """
-    command = [sys.executable, str(Path(__file__).with_name("model_processes.py")), "thread", kind]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    return Process(processes.run([*command, json.dumps(arguments)], env=environment_for(tree), **pipes))
+    """Start a process of model_processes.py, whose first answer means that it is ready."""
+    return processes.launch("model_processes.py", "thread", kind, *arguments, tree=tree)
 
 
 def start_process(processes: Processes, kind: str, *arguments: object, tree: Path | None = None) -> Process:

@@ -18,11 +18,11 @@ import os
 import time
 from pathlib import Path
 
-from models import BASELINE, GERAFT, MISSING, Cluster, source_tree, start_process
+from models import BASELINE, GERAFT, MISSING, Cluster, start_process
+from processes import Processes, source_tree
 from relay import Relay
 from run_limits import MB, parse_and_supervise
 from usage import cpu_seconds, wait_until_idle
-from web_worker import Processes
 
 IDLE_SECONDS = 1.0
 DISK_FACTOR = 20

@@ -22,8 +22,6 @@ it is left out, with the command that installs it.
 from __future__ import annotations
 
 import argparse
-import contextlib
-import json
 import os
 import shutil
 import statistics
@@ -33,9 +31,10 @@ import tempfile
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from nodes import IDS
+from processes import Process, Processes, free_ports
 from relay import Relay
 from run_limits import parse_and_supervise
 
@@ -82,60 +81,6 @@ ROWS = (
     Row("floor with one hop", FLOOR, "get with a hop", "plain get"),
 )
 DELAYED_ROWS = ROWS[:2]
-
-
-class Process:
-    """A process of web_processes.py or model_processes.py."""
-
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self._process = process
-        self.pid = process.pid
-
-    def answer(self) -> Any:
-        """Block until the process prints its next line, and return the value."""
-        assert self._process.stdout is not None
-        line = self._process.stdout.readline()
-        if not line:
-            raise SystemExit(f"this process has ended: {self._process.args!r}")
-        return json.loads(line)
-
-    def send(self, *question: object) -> None:
-        print(json.dumps(question), file=self._process.stdin, flush=True)
-
-    def ask(self, *question: object) -> Any:
-        self.send(*question)
-        return self.answer()
-
-    def stop(self) -> None:
-        """Let the process exit normally, and block until it has ended."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        self._process.wait()
-
-    def kill(self) -> None:
-        """Send SIGKILL, and block until the process has ended."""
-        self._process.kill()
-        self._process.wait()
-
-
-class Processes(contextlib.ExitStack):
-    """Starts processes, and kills them at the end of the block, the last one first."""
-
-    def run(self, command: list[str], **options: Any) -> subprocess.Popen[str]:
-        process = self.enter_context(subprocess.Popen(command, text=True, **options))
-        self.callback(process.kill)
-        return process
-
-    def start(self, caller: str, kind: str, *arguments: object, script: str = "web_processes.py") -> Process:
-        """Start a process of the script, and block until it is ready."""
-        command = [sys.executable, str(Path(__file__).with_name(script)), caller, kind, json.dumps(arguments)]
-        process = Process(self.run(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-        process.answer()
-        return process
-
-
-def free_ports(count: int) -> list[int]:
-    return [int(address.rpartition(":")[2]) for address in free_addresses(count)]
 
 
 def start_redis(processes: Processes, folder: Path, caller: str, relay: Relay) -> Process:

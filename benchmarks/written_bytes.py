@@ -17,11 +17,11 @@ import shutil
 from pathlib import Path
 
 from large_database import make_file
-from models import BASELINE, GERAFT, MISSING, Cluster, source_tree, sqlite_machine, start_process
+from models import BASELINE, GERAFT, MISSING, Cluster, sqlite_machine, start_process
+from processes import Process, Processes, source_tree
 from relay import Relay
 from run_limits import parse_and_supervise
 from usage import written_bytes
-from web_worker import Process, Processes
 
 LIMIT_SECONDS = 1200
 DISK_FACTOR = 25

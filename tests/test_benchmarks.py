@@ -18,7 +18,15 @@ from geraft.testing.cluster import wait_until
 
 ROOT = Path(__file__).resolve().parent.parent
 BENCHMARKS = ROOT / "benchmarks"
-HELPERS = ("model_processes.py", "nodes.py", "relay.py", "run_limits.py", "usage.py", "web_processes.py")
+HELPERS = (
+    "model_processes.py",
+    "nodes.py",
+    "processes.py",
+    "relay.py",
+    "run_limits.py",
+    "usage.py",
+    "web_processes.py",
+)
 """Files that are only imported or started by a benchmark."""
 PROGRAMS = [
     *(path for path in sorted(BENCHMARKS.glob("*.py")) if path.name not in HELPERS),
