@@ -119,8 +119,8 @@ class Bank:
             count += 1
         return (time.monotonic() - began_at) / count * 1000
 
-    def transfer(self) -> None:
-        """Move money between two random accounts.
+    def transfer(self, work_seconds: float = 0.0) -> None:
+        """Move money between two random accounts, and spend work_seconds within the transaction.
 
         PostgreSQL locks both rows, in the order of their keys to avoid deadlocks. Django leaves FOR UPDATE out for
         SQLite and geraft, where the transaction begins with the lock of the whole database.
@@ -129,13 +129,15 @@ class Bank:
         with transaction.atomic():
             found = {one.pk: one for one in self.Account.objects.select_for_update().filter(pk__in=keys).order_by("pk")}
             source, target = found[keys[0]], found[keys[1]]
+            if work_seconds:
+                time.sleep(work_seconds)  # stands for a call to another server
             source.cents -= cents
             target.cents += cents
             source.save(update_fields=["cents"])
             target.save(update_fields=["cents"])
             self.Transfer.objects.create(source=source, target=target, cents=cents)
 
-    def time_transfers(self, seconds: float) -> list[float]:
+    def time_transfers(self, seconds: float, work_seconds: float) -> list[float]:
         """Transfer for this long, and return the time of the start and of the end of each transfer.
 
         The times are those of the machine's monotonic clock, which all processes share.
@@ -143,7 +145,7 @@ class Bank:
         connection.ensure_connection()
         times = [time.monotonic()]
         while times[-1] < times[0] + seconds:
-            self.transfer()
+            self.transfer(work_seconds)
             times.append(time.monotonic())
         return times
 

@@ -5,8 +5,9 @@
 geraft has three nodes, each in a process of a Django site; the workers are other processes, attached to these nodes.
 The column "overlap" is geraft with that option, and "per-request" is geraft with CONSISTENCY "request". "lease" is a
 cluster of its own with CONSISTENCY "lease"; its workers read on every machine, so its commits wait for all nodes.
-"baseline" is a cluster whose nodes and workers run the code of another source tree, with its defaults. "backup" is a
-further cluster with a continuous backup below --backup-url.
+"baseline" is a cluster whose nodes and workers run the code of another source tree, with its defaults, and
+"base-lease" is one with that code and "lease". "backup" is a further cluster with a continuous backup below
+--backup-url.
 
 PostgreSQL has a primary and two standbys, and a commit waits until one of them has synced it. Its workers use psycopg 3
 over TCP without TLS, with Django's defaults. SQLite is one file in WAL mode with `synchronous = FULL` and immediate
@@ -19,6 +20,8 @@ server of its own machine directly, and the others through the proxies of relay.
 Transfers run in three layouts: one process on the machine of a follower or a standby, several processes there, and
 several spread over the three machines. Of eight spread processes, three are on the machine of the leader or primary.
 A transfer is one atomic() that reads two of 1,000 accounts with select_for_update(), saves both, and inserts a record.
+A further row repeats the second layout with 10 ms of work within each transaction. The work is a sleep, as for a call
+to another server, so that the number of cores does not limit it.
 At the end, the records must match the answered transfers in number, and every balance must follow from them.
 
 A request makes ten reads between the signals request_started and request_finished: by primary key, by a unique column,
@@ -58,8 +61,8 @@ from run_limits import parse_and_supervise
 from geraft import Client
 from geraft.testing.cluster import free_addresses, wait_until
 
-COLUMNS = ("geraft", "lease", "overlap", "per-request", "baseline", "backup", "PostgreSQL", "SQLite")
-GERAFT, LEASE, OVERLAP, PER_REQUEST, BASELINE, BACKUP, POSTGRESQL, SQLITE = COLUMNS
+COLUMNS = ("geraft", "lease", "overlap", "per-request", "baseline", "base-lease", "backup", "PostgreSQL", "SQLite")
+GERAFT, LEASE, OVERLAP, PER_REQUEST, BASELINE, BASE_LEASE, BACKUP, POSTGRESQL, SQLITE = COLUMNS
 GERAFT_DATABASE = {"ENGINE": "geraft_django.db"}
 WAIT_SECONDS = 60.0
 MISSING = "" if all(map(find_spec, ("django", "geraft_django", "apsw"))) else "make .venv/peers"
@@ -69,10 +72,13 @@ PERSISTENT, RECONNECTING = "request with ten reads", "  with CONN_MAX_AGE = 0"
 PACED_RATE = 20
 BESIDE_WRITER = f"  beside {PACED_RATE} transfers/s"
 LAYOUTS = ONE, TOGETHER, SPREAD = "one process", "several on a follower", "several spread"
+WORK_SECONDS = 0.01
+TRANSFER_ROWS = {layout: (layout, 0.0) for layout in LAYOUTS} | {"several, 10 ms of work": (TOGETHER, WORK_SECONDS)}
+"""The layout and the seconds of work within each transaction, by row."""
 RATE, MEDIAN, SLOWEST, REQUEST = "transfers/s", "median, ms", "slowest, ms", "ms"
 
-BASELINE_TARGETS = {TOGETHER: 1.2, SPREAD: 1.2}
-"""Least rate of geraft as a multiple of that of release 0.4.0, by layout."""
+BASELINE_TARGETS = dict.fromkeys(LAYOUTS, 0.97)
+"""Least rate as a multiple of that of the other source tree, by layout."""
 LEASE_TARGETS = {0: (0.7, 1.0), 1: (0.3, 0.4), 5: (0.1, 0.25)}
 """Longest time of a request with leases as a share of PostgreSQL's, by milliseconds of delay: alone, and beside
 transfers."""
@@ -226,10 +232,10 @@ def start_workers(processes: Processes, machines: list[Machine], count: int, tre
     return {ONE: together[:1], TOGETHER: together} | ({SPREAD: spread} if len(machines) > 1 else {})
 
 
-def transfer(workers: list[Process], seconds: float) -> tuple[int, dict[str, float]]:
+def transfer(workers: list[Process], seconds: float, work_seconds: float = 0.0) -> tuple[int, dict[str, float]]:
     """Let the workers transfer at the same time. Returns the number of transfers, and the figures by quantity."""
     for worker in workers:
-        worker.send("time_transfers", seconds)
+        worker.send("time_transfers", seconds, work_seconds)
     times = [worker.answer() for worker in workers]
     elapsed = max(each[-1] for each in times) - min(each[0] for each in times)
     waits_ms = [(end - start) * 1000 for each in times for start, end in pairwise(each)]
@@ -265,8 +271,8 @@ def measure_rounds(workers: dict[str, Workers], given: argparse.Namespace) -> Fi
     for number in range(given.rounds):
         print(f"round {number + 1} of {given.rounds}", end="\r", file=sys.stderr, flush=True)
         names = list(reversed(workers) if number % 2 else workers)
-        if LEASE in workers:
-            read_on_every_machine(workers[LEASE], LEASE_SECONDS / 10 if number else LEASE_SECONDS)
+        for name in workers.keys() & {LEASE, BASE_LEASE}:
+            read_on_every_machine(workers[name], LEASE_SECONDS / 10 if number else LEASE_SECONDS)
         for (row, max_age_seconds), name in product(requests.items(), names):
             if name != OVERLAP:  # the option concerns only writers
                 median_ms = workers[name][ONE][0].ask("time_requests", max_age_seconds, given.seconds / 3)
@@ -276,12 +282,12 @@ def measure_rounds(workers: dict[str, Workers], given: argparse.Namespace) -> Fi
                 count, mean_ms = request_beside_transfers(workers[name], given.seconds)
                 answered[name] += count
                 figures[BESIDE_WRITER, REQUEST][name].append(mean_ms)
-        for layout, name in product(LAYOUTS, names):
+        for (row, (layout, work_seconds)), name in product(TRANSFER_ROWS.items(), names):
             if name != PER_REQUEST and layout in workers[name]:
-                count, quantities = transfer(workers[name][layout], given.seconds)
+                count, quantities = transfer(workers[name][layout], given.seconds, work_seconds)
                 answered[name] += count
                 for quantity, figure in quantities.items():
-                    figures[layout, quantity][name].append(figure)
+                    figures[row, quantity][name].append(figure)
     for name, layouts in workers.items():
         recorded, wrong = layouts[ONE][0].ask("audit")
         if wrong or recorded != answered[name]:
@@ -296,6 +302,7 @@ def measure(folder: Path, names: list[str], relay: Relay, given: argparse.Namesp
         parent.chmod(0o711)  # PostgreSQL may run as another user
     with Processes() as processes:
         machines = {SQLITE: [sqlite_machine(folder / "db.sqlite3")]}
+        trees = dict.fromkeys((BASELINE, BASE_LEASE), given.baseline)
         clusters = []
         if POSTGRESQL in names and (programs := find_postgresql()):
             machines[POSTGRESQL] = start_postgresql(processes, folder / "postgresql", programs, relay)
@@ -308,9 +315,9 @@ def measure(folder: Path, names: list[str], relay: Relay, given: argparse.Namesp
             machines[BACKUP] = cluster.machines({})
             with Client(list(cluster.members.values())) as client:
                 wait_until("the backup has begun", lambda: client.status().backup_age_seconds, WAIT_SECONDS)
-        if LEASE in names:
-            clusters.append(cluster := Cluster(processes, folder / LEASE, relay))
-            machines[LEASE] = cluster.machines({}, CONSISTENCY="lease")
+        for name in {LEASE, BASE_LEASE} & set(names):
+            clusters.append(cluster := Cluster(processes, folder / name, relay, trees.get(name)))
+            machines[name] = cluster.machines({}, CONSISTENCY="lease")
         if {GERAFT, OVERLAP, PER_REQUEST} & set(names):
             clusters.append(cluster := Cluster(processes, folder / GERAFT, relay))
             machines[GERAFT] = cluster.machines({})
@@ -319,9 +326,7 @@ def measure(folder: Path, names: list[str], relay: Relay, given: argparse.Namesp
         workers = {}
         for name in names:
             count = 1 if name == PER_REQUEST else given.processes
-            workers[name] = start_workers(
-                processes, machines[name], count, given.baseline if name == BASELINE else None
-            )
+            workers[name] = start_workers(processes, machines[name], count, trees.get(name))
         figures = measure_rounds(workers, given)
         if any(cluster.count_elections() for cluster in clusters):
             raise SystemExit("the leader has changed during the measurement: run it again on an idle machine")
@@ -363,6 +368,7 @@ def report_delay(delay_ms: float, names: list[str], given: argparse.Namespace) -
     print_figures(figures, names)
     print("ratios of rates, and of the times of requests: median of the rounds (least to most)")
     print_ratios(figures, GERAFT, BASELINE, BASELINE_TARGETS)
+    print_ratios(figures, LEASE, BASE_LEASE, BASELINE_TARGETS)
     print_ratios(figures, PER_REQUEST, BASELINE)
     print_ratios(figures, BACKUP, GERAFT, dict.fromkeys(LAYOUTS, 0.9))
     print_ratios(figures, LEASE, GERAFT, dict.fromkeys(LAYOUTS, 0.9))
@@ -377,7 +383,7 @@ def report_delay(delay_ms: float, names: list[str], given: argparse.Namespace) -
 
 def choose_columns(given: argparse.Namespace) -> list[str]:
     """Return the requested columns that can be measured."""
-    left_out = {BASELINE} if given.baseline is None else set()
+    left_out = {BASELINE, BASE_LEASE} if given.baseline is None else set()
     left_out |= set() if given.backup_url else {BACKUP}
     if given.no_reads:
         left_out.add(PER_REQUEST)
@@ -397,7 +403,7 @@ def main() -> None:
     arguments.add_argument("--no-reads", action="store_true", help="measure only transfers")
     arguments.add_argument("--baseline", type=source_tree, metavar="TREE", help="the source of another version")
     arguments.add_argument("--backup-url", metavar="URL", help="adds the column backup: a cluster with this BACKUP_URL")
-    given = parse_and_supervise(arguments)
+    given = parse_and_supervise(arguments, seconds=lambda given: 900)
     if given.rounds < 1 or not 1 <= given.processes <= 64 or not 0 < given.seconds <= 600:
         arguments.error("--rounds must be at least 1, --processes 1 to 64, and --seconds above 0 and at most 600")
     if not all(0 <= delay_ms <= 100 for delay_ms in given.delay_ms):
