@@ -284,6 +284,8 @@ def measure_rounds(workers: dict[str, Workers], given: argparse.Namespace) -> Fi
                 figures[BESIDE_WRITER, REQUEST][name].append(mean_ms)
         for (row, (layout, work_seconds)), name in product(TRANSFER_ROWS.items(), names):
             if name != PER_REQUEST and layout in workers[name]:
+                if name in (LEASE, BASE_LEASE):  # a round can outlast the leases of nodes without reads
+                    read_on_every_machine(workers[name], LEASE_SECONDS / 10)
                 count, quantities = transfer(workers[name][layout], given.seconds, work_seconds)
                 answered[name] += count
                 for quantity, figure in quantities.items():

@@ -1,4 +1,4 @@
-"""The processes of web_worker.py: Django with a cache on geraft or on Redis, and the two servers of the floor.
+"""The processes of web_worker.py and reads_beside_writes.py: Django with a cache, and the two servers of the floor.
 
     python benchmarks/web_processes.py thread|gevent KIND JSON_ARGUMENTS
 
@@ -16,11 +16,14 @@ if sys.argv[1:2] == ["gevent"]:
     monkey.patch_all()
 
 import json
+import random
 import select
 import socket
 import statistics
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from typing import Any
 
 import gevent
@@ -31,6 +34,9 @@ MANY_KEYS = [f"key-{number}" for number in range(20)]
 WAIT_SECONDS = 30.0
 LEASE_SECONDS = 1.0
 """Time in which a node that has lease reads gets its first read lease."""
+READ_PAUSE_SECONDS = 0.002
+"""Mean time between two reads of a worker beside writes."""
+WRITERS = 8
 
 Operation = Callable[[], float]
 """Prepares and makes one call, and returns the seconds that the call itself took."""
@@ -178,6 +184,47 @@ def in_requests(operations: dict[str, Operation]) -> dict[str, Operation]:
     }
 
 
+def run_paced_worker(directory: str, members: dict[str, str], consistency: str, routes: dict[str, str]) -> None:
+    """Read one key or write other keys at random moments, in threads, which are greenlets in a patched process."""
+    node = open_site(directory, members, routes, ROLE="attach", CONSISTENCY=consistency).node
+    from django.core.cache import cache
+
+    get = cache_operations()["get"]
+    threads = ThreadPoolExecutor(WRITERS)
+
+    def keep_reading(callers: int, end: float) -> list[float]:
+        """Pause before each read. A reader that caught up after a slow read would make too many of the fast ones."""
+        times: list[float] = []
+        while not times or time.monotonic() < end:
+            time.sleep(random.expovariate(1 / READ_PAUSE_SECONDS / callers))
+            times.append(get())
+        return times
+
+    def keep_writing(rate: float, end: float) -> int:
+        due, count = time.monotonic(), 0
+        while max(due := due + random.expovariate(rate), time.monotonic()) < end:
+            time.sleep(max(due - time.monotonic(), 0.0))  # sets the pace
+            cache.set(f"other-{random.randrange(1000)}", VALUE)
+            count += 1
+        return count
+
+    def read(callers: int, seconds: float) -> tuple[list[float], int, int]:
+        """Return the seconds of each read, and the numbers of reads that the node has counted as local and as asked."""
+        before = node.status()
+        end = time.monotonic() + seconds
+        times = list(chain(*threads.map(lambda _: keep_reading(callers, end), range(callers))))
+        after = node.status()
+        local = after.lease_reads_local - before.lease_reads_local
+        return times, local, after.lease_reads_asked - before.lease_reads_asked
+
+    def write(rate: float, seconds: float) -> int:
+        end = time.monotonic() + seconds
+        return sum(threads.map(lambda _: keep_writing(rate / WRITERS, end), range(WRITERS))) if rate else 0
+
+    read(WRITERS, LEASE_SECONDS)
+    serve(lambda name, *arguments: {"read": read, "write": write}[name](*arguments))
+
+
 def run_redis_worker(address: str) -> None:
     import redis
 
@@ -260,6 +307,7 @@ def run_floor_worker(path: str) -> None:
 KINDS: dict[str, Callable[..., None]] = {
     "node": run_node,
     "worker": run_worker,
+    "paced worker": run_paced_worker,
     "Redis worker": run_redis_worker,
     "floor voter": run_floor_voter,
     "floor node": run_floor_node,

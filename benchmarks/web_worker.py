@@ -1,6 +1,7 @@
 """How long one web worker waits for Django's cache, on geraft and on Redis: a part of `make bench-peers`.
 
     python benchmarks/web_worker.py [--rounds 5] [--seconds 0.25] [--caller thread|gevent] [--delay-ms 0 1 5]
+        [--baseline TREE] [--only get set]
 
 geraft has three nodes, each in a process of a Django site. The worker is another process, attached to the directory of
 a follower or of the leader. Redis has a primary and two replicas with `appendfsync always`; the worker uses Django's
@@ -9,6 +10,8 @@ patched. Values are dicts with 200 characters of text. The rows with leases have
 
 --delay-ms is the time that bytes take from one machine to another, one way, as in models.py. The worker of Redis is on
 the machine of a replica. With a delay, only `get` is measured, and only for one kind of caller.
+
+--baseline adds clusters that run the code of another source tree, and a table of the ratios to them.
 
 The floor is a gevent server in Python that only looks a key up, behind a Unix socket. With one hop it first asks a
 second process over TCP, as a follower must for a linearizable read. The floor has no Django, so it stands beside a
@@ -34,7 +37,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodes import IDS
-from processes import Process, Processes, free_ports
+from processes import Process, Processes, free_ports, source_tree
 from relay import Relay
 from run_limits import parse_and_supervise
 
@@ -42,12 +45,16 @@ from geraft.testing.cluster import free_addresses
 
 ROUNDS = 5
 SECONDS = 0.25
+WARM_UP_SECONDS = 0.1
+"""Time in which a node gets back the read lease that it has given up while the others had their turns."""
 CALLERS = ("thread", "gevent")
 PLACES = ("follower", "leader")
 CONSISTENCIES = ("linearizable", "stale", "own_writes")
 LEASE = "lease"
 DELAYS_MS = (0.0, 1.0, 5.0)
 REDIS, FLOOR = "Redis", "floor"
+BASELINE = "baseline at the "
+"""Precedes the place in the name of a column."""
 
 MISSING = "" if find_spec("django") and find_spec("geraft_django") else "make .venv/peers"
 """The command that installs Django and its plugin; "" if they are installed."""
@@ -81,6 +88,7 @@ ROWS = (
     Row("floor with one hop", FLOOR, "get with a hop", "plain get"),
 )
 DELAYED_ROWS = ROWS[:2]
+OPERATIONS = tuple(dict.fromkeys(row.operation for row in ROWS))
 
 
 def start_redis(processes: Processes, folder: Path, caller: str, relay: Relay) -> Process:
@@ -112,12 +120,13 @@ Times = dict[Row, dict[str, list[float]]]
 class Site:
     """Three nodes, each in a process of a Django site. The constructor blocks until they have a leader."""
 
-    def __init__(self, processes: Processes, folder: Path, caller: str, relay: Relay) -> None:
+    def __init__(self, processes: Processes, folder: Path, caller: str, relay: Relay, tree: Path | None = None) -> None:
         self._members = dict(zip(IDS, free_addresses(3), strict=True))
         self._proxies = {id: relay.route_to(address) for id, address in self._members.items()}
         self._processes = processes
         self._folder = folder
         self._caller = caller
+        self._tree = tree
         nodes = {id: self._start("node", id) for id in IDS}
         self._leader_id, _ = nodes[IDS[0]].ask()
         self._leader = nodes[self._leader_id]
@@ -125,41 +134,52 @@ class Site:
 
     def _start(self, kind: str, id: str, *arguments: object) -> Process:
         routes = {self._members[other]: proxy for other, proxy in self._proxies.items() if other != id}
-        return self._processes.start(self._caller, kind, str(self._folder / id), self._members, *arguments, routes)
+        directory = str(self._folder / id)
+        return self._processes.start(self._caller, kind, directory, self._members, *arguments, routes, tree=self._tree)
 
-    def start_workers(self, consistency: str) -> dict[str, Process]:
-        """Start a worker in each of PLACES."""
+    def start_workers(self, consistency: str, kind: str = "worker") -> dict[str, Process]:
+        """Start a worker of this kind in each of PLACES."""
         ids = {"leader": self._leader_id, "follower": next(id for id in IDS if id != self._leader_id)}
-        return {place: self._start("worker", ids[place], consistency) for place in PLACES}
+        return {place: self._start(kind, ids[place], consistency) for place in PLACES}
 
     def has_kept_its_leader(self) -> bool:
         return bool(self._election[0] == self._leader_id and self._leader.ask() == self._election)
 
 
-def measure(caller: str, rounds: int, seconds: float, delay_ms: float) -> Times:
+def measure(caller: str, rounds: int, seconds: float, delay_ms: float, rows: list[Row], baseline: Path | None) -> Times:
     relay = Relay(delay_ms / 1000)
-    times: Times = {row: {} for row in (DELAYED_ROWS if delay_ms else ROWS)}
+    times: Times = {row: {} for row in rows}
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name, Processes() as processes:
         folder = Path(name).resolve()
-        site = Site(processes, folder / "site", caller, relay)
-        leased_site = Site(processes, folder / LEASE, caller, relay)
-        used = {row.worker for row in times}
-        workers = {one: site.start_workers(one) for one in CONSISTENCIES if one in used}
-        workers[LEASE] = leased_site.start_workers(LEASE)
-        if FLOOR in used:
+        workers: dict[str, dict[str, Process]] = {row.worker: {} for row in rows}
+        sites: list[Site] = []
+        for prefix, tree in ({"": None, BASELINE: baseline} if baseline else {"": None}).items():
+            for consistencies in filter(None, (workers.keys() & CONSISTENCIES, workers.keys() & {LEASE})):
+                sites.append(site := Site(processes, folder / f"site-{len(sites)}", caller, relay, tree))
+                for one in consistencies:
+                    workers[one] |= {prefix + place: worker for place, worker in site.start_workers(one).items()}
+        if FLOOR in workers:
             workers[FLOOR] = {FLOOR: start_floor(processes, caller)}
         redis = None if REDIS_MISSING else start_redis(processes, folder, caller, relay)
         for number in range(rounds):
             print(f"round {number + 1} of {rounds}: web worker, {caller:12}", end="\r", file=sys.stderr, flush=True)
             for row in times:
+                for worker in workers[LEASE].values() if row.worker == LEASE else ():
+                    worker.ask("get", WARM_UP_SECONDS)
                 cells = [(column, worker, row.operation) for column, worker in workers[row.worker].items()]
                 if redis is not None and row.at_redis:
                     cells.insert(0, (REDIS, redis, row.at_redis))
                 for column, worker, operation in reversed(cells) if number % 2 else cells:
                     times[row].setdefault(column, []).append(worker.ask(operation, seconds))
-        if not site.has_kept_its_leader() or not leased_site.has_kept_its_leader():
+        if not all(site.has_kept_its_leader() for site in sites):
             raise SystemExit("the leader has changed during the measurement: run it again on an idle machine")
     return times
+
+
+def format_ratio(ours: list[float], theirs: list[float]) -> str:
+    """Return the median of the ratios of each round, with minimum and maximum."""
+    ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
+    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def format_cell(columns: dict[str, list[float]], column: str) -> str:
@@ -168,8 +188,7 @@ def format_cell(columns: dict[str, list[float]], column: str) -> str:
     text = f"{statistics.median(columns[column]):.3f} ms"
     if column == REDIS or REDIS not in columns:
         return text
-    ratios = [ours / theirs for ours, theirs in zip(columns[column], columns[REDIS], strict=True)]
-    return f"{text}  {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    return f"{text}  {format_ratio(columns[column], columns[REDIS])}"
 
 
 def print_table(caller: str, delay_ms: float, times: Times) -> None:
@@ -181,11 +200,21 @@ def print_table(caller: str, delay_ms: float, times: Times) -> None:
         print(f"  {row.title:36}{format_cell(columns, REDIS):11}{first:34}{format_cell(columns, 'leader')}".rstrip())
 
 
+def print_baseline(times: Times) -> None:
+    print("calls a second, as a multiple of those of the baseline")
+    for row, columns in times.items():
+        if row.worker != FLOOR:
+            follower, leader = (format_ratio(columns[BASELINE + place], columns[place]) for place in PLACES)
+            print(f"  {row.title:47}{follower:34}{leader}")
+
+
 def compare(
     rounds: int = ROUNDS,
     seconds: float = SECONDS,
     callers: tuple[str, ...] = CALLERS,
     delays_ms: Sequence[float] = DELAYS_MS,
+    operations: Sequence[str] = OPERATIONS,
+    baseline: Path | None = None,
 ) -> None:
     """Measure and print one table for each kind of caller, and one for each delay."""
     if MISSING:
@@ -194,9 +223,15 @@ def compare(
     if REDIS_MISSING:
         print(f"Redis is left out: {REDIS_MISSING}")
     for delay_ms in delays_ms:
+        rows = [row for row in (DELAYED_ROWS if delay_ms else ROWS) if row.operation in operations]
+        if not rows:
+            continue
         for caller in callers[:1] if delay_ms else callers:
             load_before = os.getloadavg()[0]
-            print_table(caller, delay_ms, measure(caller, rounds, seconds, delay_ms))
+            times = measure(caller, rounds, seconds, delay_ms, rows, baseline)
+            print_table(caller, delay_ms, times)
+            if baseline:
+                print_baseline(times)
             print(f"  load average: {load_before:.2f} before, {os.getloadavg()[0]:.2f} after", flush=True)
 
 
@@ -206,12 +241,15 @@ def main() -> None:
     arguments.add_argument("--seconds", type=float, default=SECONDS, help="for each cell in each round")
     arguments.add_argument("--caller", choices=CALLERS, help="by default both")
     arguments.add_argument("--delay-ms", type=float, nargs="+", default=DELAYS_MS, help="between machines, one way")
+    arguments.add_argument("--only", nargs="+", choices=OPERATIONS, default=OPERATIONS, help="the calls to measure")
+    arguments.add_argument("--baseline", type=source_tree, metavar="TREE", help="the source of another version")
     given = parse_and_supervise(arguments)
     if given.rounds < 1:
         arguments.error("--rounds must be at least 1")
     if not all(0 <= delay_ms <= 100 for delay_ms in given.delay_ms):
         arguments.error("--delay-ms must be 0 to 100")
-    compare(given.rounds, given.seconds, (given.caller,) if given.caller else CALLERS, given.delay_ms)
+    callers = (given.caller,) if given.caller else CALLERS
+    compare(given.rounds, given.seconds, callers, given.delay_ms, given.only, given.baseline)
 
 
 if __name__ == "__main__":
