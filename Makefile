@@ -25,7 +25,7 @@ FIRST_TIER := not (slow or extended or long)
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
 	test-django6 chromium environments prove fuzz lint types fix proto bench bench-peers bench-models bench-grown \
-	docs release clean
+	bench-pages docs release clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -117,6 +117,10 @@ bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL 
 
 bench-grown: $(VENV)/peers ## Queries over many pages on the same three databases, with 60 MB and 600 MB: about three minutes
 	$(BIN)/python benchmarks/grown_site.py $(ARGS)
+
+bench-pages: $(VENV)/peers ## Whole pages under gunicorn, compared with PostgreSQL with Redis and plain SQLite: about four minutes
+	$(BIN)/python benchmarks/pages.py $(ARGS)
+	$(if $(ARGS),,$(BIN)/python benchmarks/reads_beside_writes.py)
 
 docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/docs
 	$(BIN)/sphinx-build -q -W --keep-going -j auto -c docs -d build/doctrees . build/docs

@@ -67,9 +67,14 @@ class Process:
 class Processes(contextlib.ExitStack):
     """Starts processes, and kills them at the end of the block, the last one first."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.pids: list[int] = []
+
     def run(self, command: list[str], **options: Any) -> subprocess.Popen[str]:
         process = self.enter_context(subprocess.Popen(command, text=True, **options))
         self.callback(process.kill)
+        self.pids.append(process.pid)
         return process
 
     def launch(self, script: str, caller: str, kind: str, *arguments: object, tree: Path | None = None) -> Process:

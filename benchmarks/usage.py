@@ -42,6 +42,16 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
+def cpu_seconds_with_children(pids: Iterable[int]) -> float:
+    """Return the user and system time of the processes, and of all that their main threads have started."""
+    seconds = 0.0
+    for pid in pids:
+        with contextlib.suppress(OSError):  # the process has just ended
+            children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+            seconds += cpu_seconds([pid]) + cpu_seconds_with_children(map(int, children))
+    return seconds
+
+
 def written_bytes(pid: int) -> int:
     """Return the bytes that a process has written to files on disks, in whole pages of the system's cache."""
     figures = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())

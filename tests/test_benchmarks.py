@@ -21,6 +21,7 @@ BENCHMARKS = ROOT / "benchmarks"
 HELPERS = (
     "model_processes.py",
     "nodes.py",
+    "page_site.py",
     "processes.py",
     "relay.py",
     "run_limits.py",
@@ -189,6 +190,17 @@ def test_disk_usage_counts_hard_links_once_and_includes_deleted_open_files(tmp_p
 def test_pause_does_not_end_with_a_late_answer_of_the_old_leader() -> None:
     code = "import failover; print(failover.end_of_pause([0.9, 1.01, 2.5, 2.6, 9.0], since=1.0, elected_at=2.4))"
     assert output_of(code) == "2.5\n"
+
+
+@pytest.mark.extended
+def test_page_is_wrong_if_it_is_stale_incomplete_or_for_another_user() -> None:
+    code = """
+import pages
+page = "<h1>user 1</h1>" + "".join(f"<a>{one}</a>" for one in pages.MENU) + "<h2>1: 5</h2>"
+changes = [("", ""), (": 5", ": 4"), (": 5", ": 7"), ("h2", "p"), ("user 1", "user 2"), ("OPTION-3", "NONE")]
+print([pages.is_right(page.replace(*change), 1, {1: 5}, {1: 5}) for change in changes])
+"""
+    assert output_of(code) == "[True, False, False, False, False, False]\n"
 
 
 @pytest.mark.extended
