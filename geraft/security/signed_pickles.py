@@ -8,6 +8,7 @@ from __future__ import annotations
 import hmac
 import pickle
 from collections.abc import Iterable
+from functools import lru_cache
 from hashlib import sha256
 from typing import Any
 
@@ -55,7 +56,15 @@ class SignedPickles:
     def _signature(self, place: str, pickled: bytes, key: bytes) -> bytes:
         """Return the signature of a pickle. It must equal Django's salted_hmac with SHA-256, because values that are
         already stored were signed that way."""
-        return hmac.digest(sha256(f"{self._salt} {place}".encode() + key).digest(), pickled, "sha256")
+        signer = _empty_signer(self._salt, place, key).copy()
+        signer.update(pickled)
+        return signer.digest()
+
+
+@lru_cache(maxsize=1024)
+def _empty_signer(salt: str, place: str, key: bytes) -> hmac.HMAC:
+    """Return an HMAC that has its key, for callers to copy. To set the key takes longer than to sign a small value."""
+    return hmac.new(sha256(f"{salt} {place}".encode() + key).digest(), digestmod="sha256")
 
 
 def place_of(cache_name: str, key: object) -> str:

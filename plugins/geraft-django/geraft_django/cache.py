@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
@@ -163,6 +163,11 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def _own_name(self, site: OpenedSite) -> str:
         """Return the name of the cache in the cluster."""
         return site.names.own(self._name)
+
+    def validate_key(self, key: str) -> None:
+        """Warn like Django's caches. Usual keys skip Django's check, which is slow beside the read of a kept value."""
+        if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
+            super().validate_key(key)
 
     # One key
 

@@ -14,7 +14,7 @@ import pytest
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
 from django.conf import settings
-from django.core.cache import cache, caches
+from django.core.cache import CacheKeyWarning, cache, caches
 from django.test import override_settings
 from django.utils.crypto import salted_hmac
 from geraft_django.opened import own_name
@@ -37,6 +37,12 @@ def test_items_expire(cluster: Any) -> None:
     assert cache.get_many("abcde") == {"c": "for ever", "e": "touched"}
     assert cache.touch("c", 0)
     assert cache.get("c", "none") == "none"
+
+
+@pytest.mark.parametrize("key", ["a b", "a\0", "a\n", "a\x7f", "a" * 248], ids=range(5))
+def test_key_that_memcached_would_refuse_gives_djangos_warning(cluster: Any, key: str) -> None:
+    with pytest.warns(CacheKeyWarning):
+        cache.get(key)
 
 
 def test_many_keys_are_one_write(cluster: Any) -> None:
