@@ -1,4 +1,7 @@
-"""Commits that a node in this process has appended and not applied, so that only writers with `overlap` read them."""
+"""Commits that a node in this process has appended and not applied, so that only writers with `overlap` read them.
+
+A lost commit stays in the log, and a restart would apply it. So no later test may restart that node.
+"""
 
 from __future__ import annotations
 

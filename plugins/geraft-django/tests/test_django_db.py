@@ -10,7 +10,7 @@ import threading
 import unittest
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -48,7 +48,6 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import path
 from geraft_django import opened, store
 from geraft_django.db import options
-from undurable_commits import undurable_until_awaited
 
 import geraft.db
 from geraft.db.link import DatabaseLink
@@ -425,86 +424,6 @@ def test_check_of_atomic_requests_recommends_read_committed() -> None:
         assert run_checks(tags=["geraft"]) == []
 
 
-# Overlap --------------------------------------------------------------------------------------------------------------
-
-
-class Number(models.Model):
-    n = models.IntegerField(primary_key=True)
-
-    class Meta:
-        app_label, db_table = "overlap", "counter"
-
-
-def insert() -> None:
-    if connection.in_atomic_block:
-        transaction.on_commit(lambda: pytest.fail("the function of a failed transaction has run"))
-    Number.objects.create(n=7)
-
-
-def insert_and_go_on() -> None:
-    with transaction.atomic(), suppress(IntegrityError), transaction.atomic():
-        insert()
-
-
-def read_and_roll_back() -> None:
-    with transaction.atomic():
-        Number.objects.select_for_update().get(n=7)
-        transaction.set_rollback(True)
-
-
-def insert_and_close() -> None:
-    with transaction.atomic(), closing(connection):
-        insert()
-
-
-def insert_without_autocommit() -> None:
-    transaction.set_autocommit(False)
-    with pytest.raises(IntegrityError), transaction.atomic(savepoint=False):
-        insert()
-    try:
-        transaction.rollback()
-    finally:
-        transaction.set_autocommit(True)
-
-
-ENDINGS: dict[str, tuple[Callable[[], Any], type[Exception] | None]] = {
-    "autocommit": (insert, IntegrityError),
-    "atomic": (transaction.atomic(insert), IntegrityError),
-    "nested": (transaction.atomic(transaction.atomic(insert)), IntegrityError),
-    "caught": (insert_and_go_on, None),
-    "get_or_create": (lambda: Number.objects.get_or_create(n=7), None),
-    "missing row": (transaction.atomic(lambda: Number.objects.select_for_update().get(n=0)), Number.DoesNotExist),
-    "request": (lambda: Client().get("/insert"), IntegrityError),
-    "set_rollback": (read_and_roll_back, None),
-    "close": (insert_and_close, IntegrityError),
-    "manual": (insert_without_autocommit, None),
-}
-"""Programs that read a commit which has changed the row 0 to 7, with their errors if that commit becomes durable."""
-
-
-@pytest.mark.parametrize(("further", "is_lost"), [({}, False), ({}, True), (READ_COMMITTED, True)])
-@pytest.mark.parametrize("ending", ENDINGS)
-def test_rule_29_program_gets_an_error_if_it_has_read_a_lost_commit(
-    counter: None, ending: str, further: dict[str, str], is_lost: bool
-) -> None:
-    program, error = ENDINGS[ending]
-    error = OperationalError if is_lost else error
-    with (
-        database(ATOMIC_REQUESTS=True, OPTIONS={"overlap": True, **further}),
-        override_settings(MIDDLEWARE=[]),
-        closing(geraft.db.connect(store(), check_same_thread=False)) as writer,
-    ):
-        with (
-            undurable_until_awaited(writer, "UPDATE counter SET n = 7", is_lost=is_lost),
-            pytest.raises(error) if error else nullcontext() as raised,
-        ):
-            program()
-        assert not is_lost or isinstance(raised.value.__cause__, geraft.db.TransactionAborted)
-        run("UPDATE counter SET n = n + 1")
-        add_one()
-        assert stored("SELECT n FROM counter") == [(2 if is_lost else 9,)]
-
-
 # Requests -------------------------------------------------------------------------------------------------------------
 
 
@@ -567,7 +486,6 @@ urlpatterns = [
     path("fail", fail),
     path("read", read_thrice),
     path("write", write),
-    path("insert", lambda request: insert()),
 ]
 
 
