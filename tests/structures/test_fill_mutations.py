@@ -20,7 +20,9 @@ ORDER = ("test_rule_38_fills_precede_other_writes",)
 
 MUTATIONS = (
     Mutation("a fill replaces a value", CACHES, "if fill[0] not in held.items", "", EXISTS),
-    Mutation("only existing keys count", CACHES, "deletion(name, keys)", "deletion(name, keys[:count])", DELETED),
+    Mutation(
+        "only existing keys count", CACHES, "deletion(name, keys or None)", "deletion(name, keys[:count])", DELETED
+    ),
     Mutation("clear is not recorded", CACHES, "self._geraft_record_deletion(name)", "pass", DELETED),
     Mutation("a deleted cache is not recorded", STATE, "self._geraft_record_deletion(name)", "pass", DELETED),
     Mutation("an earlier deletion drops a fill", STATE, "deletion_count < max", "deletion_count <= max", DELETED),

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from geraft import command
 from geraft.calls.waiting_writes import end_waiting
 from geraft.errors import ArgumentRefused, CommandFailed, CommandTooLarge, NoLeader, Refused
 from geraft.frameworks import fills
 from geraft.frameworks.fills import FillingCache, FillReadingCache, begin_fills
+from geraft.objects.methods import command
 from geraft.structures import Structures
 from geraft.structures.base.deletions import CACHE_BUCKETS, KEY_BUCKETS, bucket_of_cache, bucket_of_key
 from geraft.testing.memory import MemoryCluster

@@ -11,6 +11,7 @@ from lease_holder_model import CACHE, LeaseHolder, Site, encode
 
 from geraft.frameworks import kept_values
 from geraft.objects.calls import pack_batch
+from geraft.objects.methods import command
 
 KEYS = "abcdefgh"
 UNRELATED = encode("counter_add", "visits", 1)
@@ -183,6 +184,21 @@ def test_rule_37_no_read_passes_the_time_of_a_users_class() -> None:
     model = LeaseHolder(SiteWithOwnTime)
     model.write("cache_set", {"a": 1})
     model.append(UNRELATED)
+    model.commit()
+    assert model.get("a") == {}
+
+
+class SiteWithOwnChange(Site, name="Site"):
+    @command
+    def dicts_change(self, guards: list[Any], changes: list[Any]) -> bool:
+        self.cache(CACHE).clear()
+        return True
+
+
+def test_rule_37_no_read_passes_a_command_that_calls_an_overridden_one() -> None:
+    model = LeaseHolder(SiteWithOwnChange)
+    model.write("cache_set", {"a": 1})
+    model.append(encode("change_and_put", [], [("orders", 1, [1], 0)], []))
     model.commit()
     assert model.get("a") == {}
 

@@ -104,6 +104,13 @@ MUTATIONS = (
         "False",
         ("test_rule_37_no_read_passes_the_time_of_a_users_class",),
     ),
+    Mutation(
+        "an overridden command is passed",
+        PENDING,
+        " or _overrides_methods(kind)",
+        "",
+        ("test_rule_37_no_read_passes_a_command_that_calls_an_overridden_one",),
+    ),
 )
 
 

@@ -141,6 +141,7 @@ class CacheCommands(StructureState):
         """
         held = self._find(CacheState, name)
         if held is None or key not in held.items:
+            self._geraft_record_deletion(name, [key])  # a waiting fill would lack this change
             return []
         sum = add_numbers(held.items[key], amount)
         held.item_changes(key)
@@ -153,13 +154,15 @@ class CacheCommands(StructureState):
         exists = set_time_to_live(self, CacheState, name, key, seconds)
         if exists:
             self._held[name].item_changes(key)
+        else:
+            self._geraft_record_deletion(name, [key])
         return exists
 
     @command
     def cache_delete(self, name: str, keys: list[Any]) -> int:
-        """Delete the keys; return how many existed."""
+        """Delete the keys; return how many existed. Without keys, this drops all waiting fills of the cache."""
         count = self._remove_all(CacheState, name, keys)
-        self._geraft_record_deletion(name, keys)
+        self._geraft_record_deletion(name, keys or None)
         return count
 
     @command

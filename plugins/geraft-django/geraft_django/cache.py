@@ -274,7 +274,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         seconds = _seconds_left(self._cache, made_key)
         if seconds:
             latest = self._latest
-            latest.delete_many([])  # queries see the log time of the last write, which may be long ago
+            # Queries see the log time of the last write, which may be long ago. No item has this key.
+            latest.delete(b"")
             seconds = _seconds_left(latest, made_key)
         return None if seconds is None else round(seconds * 1000)
 
@@ -349,6 +350,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             pattern = KeyPattern(escaped(before) + glob + escaped(after))
         else:  # the KEY_FUNCTION changes keys, and has to change the pattern in the same way
             pattern = KeyPattern(self.key_func(glob, *(escaped(one) if isinstance(one, str) else one for one in parts)))
+        if self._cache_class() is not SiteCache:
+            cache.delete_many([])  # drops the waiting fills of other requests, which the caller could not invalidate
         return filter(pattern.matches, cache.iter_keys(pattern.prefix))
 
     def _key_of(self, made_key: str, version: int | None) -> str:

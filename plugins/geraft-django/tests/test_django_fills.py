@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from contextvars import Context
 from typing import Any
 
@@ -47,7 +48,7 @@ def visit(request: pytest.FixtureRequest, cluster: Any) -> Iterator[Callable[...
 
 
 def stored() -> str:
-    return "".join(Context().run(cache.keys, "*"))
+    return "".join(key.removeprefix(":1:") for key in Context().run(cache._cache.iter_keys))
 
 
 def fill(key: str) -> str:
@@ -62,6 +63,32 @@ def test_fills_of_a_request_are_one_entry(visit: Any, cluster: Any) -> None:
     assert visit(lambda: fill("a") + fill("b")).content == b""
     assert (stored(), cluster.index) == ("ab", index + 1)
     assert type(caches["other"]._cache) is SiteCache
+
+
+CHANGES_OF_A_MISSING_KEY = {
+    "delete_pattern": lambda: cache.delete_pattern("a*"),
+    "delete_pattern of an alias": lambda: caches["alias"].delete_pattern("a*"),
+    "deletion of listed keys": lambda: cache.delete_many(cache.keys("a*")),
+    "incr": lambda: cache.incr("a"),
+    "touch": lambda: cache.touch("a", 1),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES_OF_A_MISSING_KEY)
+def test_rule_38_change_that_finds_no_key_drops_the_fill(visit: Any, change: str) -> None:
+    def view() -> None:
+        fill("a")
+        with suppress(ValueError):
+            Context().run(CHANGES_OF_A_MISSING_KEY[change])
+
+    visit(view)
+    assert stored() == ""
+
+
+def test_ttl_of_another_request_drops_no_fill(visit: Any) -> None:
+    cache.set("b", 1)
+    visit(lambda: (fill("a"), Context().run(cache.ttl, "b")))
+    assert stored() == "ab"
 
 
 def test_no_set_waits_in_a_post_a_streamed_body_or_under_a_lock(visit: Any) -> None:
