@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from typing import Any
+from weakref import WeakValueDictionary
 
 from geraft.frameworks.kept_values import Found, KeptValues
 from geraft.node.lease_path import lease_path_of
@@ -38,7 +39,8 @@ class CacheReader:
         self._kept: KeptValues | None = None
         if link is not None and link.reads_under_lease and (path := lease_path_of(link._shared.cluster)):
             lease_file = link.kept.setdefault("lease file", LeaseFileReader(path))
-            self._kept = link.kept.setdefault(f"values of {name}", KeptValues(lease_file))
+            by_name = link.kept.setdefault("values of caches", WeakValueDictionary())  # freed with their last reader
+            self._kept = by_name.setdefault(name, KeptValues(lease_file))
 
     def read_kept(self, keys: Sequence[Any]) -> Found | None:
         """Read the keys through the kept values, with at most one question. Return None if that is not possible now."""

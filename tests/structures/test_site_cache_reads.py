@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
+from weakref import ref
 
 import pytest
 from opened_nodes import OpenedNodes
@@ -44,7 +46,10 @@ def test_worker_reads_without_messages_and_sees_each_write(nodes: OpenedNodes) -
         for value in range(5):
             writer.set("key", [value], ttl_seconds=3600)
             wait_until("the reads send no message", lambda value=value: is_kept([value]))
+        kept_values = ref(cache._reader._kept)
         cache = SiteCache(store, "pages")
+        gc.collect()
+        assert kept_values() is None
         assert not any(is_kept([4]) for _ in range(3)), "linearizable reads must not rely on clocks"
 
 
