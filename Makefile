@@ -118,7 +118,7 @@ bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL 
 bench-grown: $(VENV)/peers ## Queries over many pages on the same three databases, with 60 MB and 600 MB: about three minutes
 	$(BIN)/python benchmarks/grown_site.py $(ARGS)
 
-bench-pages: $(VENV)/peers ## Whole pages under gunicorn, compared with PostgreSQL with Redis and plain SQLite: about four minutes
+bench-pages: $(VENV)/peers ## Whole pages under gunicorn, compared with PostgreSQL with Redis and plain SQLite: about five minutes
 	$(BIN)/python benchmarks/pages.py $(ARGS)
 	$(if $(ARGS),,$(BIN)/python benchmarks/reads_beside_writes.py)
 
