@@ -99,7 +99,10 @@ FEATURE_LEVELS = (
     FeatureLevel(
         6,
         "0.6.0",
-        ("the items of caches also age by the date and time, and therefore during an outage",),
+        (
+            "the items of caches also age by the date and time, and therefore during an outage;"
+            " batched fills, for which the state records deletions from caches",
+        ),
         6,
         6,
     ),
