@@ -107,7 +107,7 @@ MUTATIONS = (
     Mutation(
         "an overridden command is passed",
         PENDING,
-        " or _overrides_methods(kind)",
+        " or _overrides_methods(cast(type, kind))",
         "",
         ("test_rule_37_no_read_passes_a_command_that_calls_an_overridden_one",),
     ),

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 from geraft.app import LogTime
 from geraft.objects.methods import Method
@@ -133,7 +133,7 @@ def changes_of(
     kind: type[StructureState], calls: Iterable[tuple[Method[..., Any], Sequence[Any]]], times: Sequence[LogTime]
 ) -> PendingChanges | None:
     """Return what the calls may change; None if the entries may run code of a user's subclass."""
-    if not is_built_in(kind.time_passed) or _overrides_methods(kind):
+    if not is_built_in(kind.time_passed) or _overrides_methods(cast(type, kind)):
         return None
     changes = PendingChanges(times)
     for method, arguments in calls:
