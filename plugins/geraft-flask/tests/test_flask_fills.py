@@ -12,7 +12,7 @@ import pytest
 
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 
-from flask import Flask, request
+from flask import Flask, Response, jsonify, request
 from flask.sessions import SecureCookieSessionInterface
 from flask_caching import Cache
 from geraft_flask.cache import GeraftCache
@@ -58,7 +58,7 @@ class Site:
 def test_fills_of_a_view_are_one_entry_and_its_aliases_see_them() -> None:
     site = Site()
     alias = GeraftCache("filled", site.store)
-    assert site.visit(lambda: [site.fill("a"), site.fill("b"), alias.get("a")]) == '["","","a"]\n'
+    assert site.visit(lambda: jsonify(site.fill("a"), site.fill("b"), alias.get("a"))) == '["","","a"]\n'
     assert (site.stored(), site.cluster.index) == ("ab", 1)
 
 
@@ -69,7 +69,7 @@ def test_no_set_waits_in_a_post_a_websocket_or_a_streamed_body() -> None:
     site = Site()
     assert site.visit(lambda: site.fill("a"), "POST") == "a"
     assert site.visit(lambda: site.fill("b"), Upgrade="websocket") == "ab"
-    assert site.visit(stream) == "abc"
+    assert site.visit(lambda: Response(stream())) == "abc"
 
 
 @pytest.mark.parametrize("error", [KeyError, SystemExit])
