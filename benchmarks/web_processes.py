@@ -196,7 +196,7 @@ def run_paced_worker(directory: str, members: dict[str, str], consistency: str, 
         """Pause before each read. A reader that caught up after a slow read would make too many of the fast ones."""
         times: list[float] = []
         while not times or time.monotonic() < end:
-            time.sleep(random.expovariate(1 / READ_PAUSE_SECONDS / callers))
+            time.sleep(random.expovariate(1 / READ_PAUSE_SECONDS / callers))  # reads arrive at random moments
             times.append(get())
         return times
 

@@ -215,7 +215,7 @@ class Worker:
             round, seconds = divmod(time.monotonic(), ROUND_SECONDS)
             if settings.mode in CACHE_MODES:
                 if random.random() < 0.3:  # calls come in runs, as those of a request do
-                    time.sleep(random.uniform(0, 0.15))
+                    time.sleep(random.uniform(0, 0.15))  # varies the timing of the calls
             elif settings.is_reader:
                 time.sleep(random.uniform(0, 0.05))  # about twenty reads in each lease
             elif seconds > BURST_SECONDS:
