@@ -45,6 +45,8 @@ class LogWriter(WorkerThread):
     persisted: a callback that is called after a Persist is durable, on any thread.
     changed: a callback that is called after any other write, on any thread.
     on_crash: a callback that receives the error of a failed write.
+    on_written: a callback that receives the size of the entries after each write.
+    traced: the trace spans that measure how long the writes of traced batches take.
     """
 
     _transport: PeerTransport
@@ -56,6 +58,9 @@ class LogWriter(WorkerThread):
         changed: Callable[[SnapshotRecorded | LogCompacted], None],
         on_crash: Callable[[BaseException], None],
         pool: ThreadPool | None = None,
+        *,
+        on_written: Callable[[int], None] = lambda size_bytes: None,
+        traced: TraceSpans | None = None,
     ) -> None:
         super().__init__("geraft log writer", on_crash, pool)
         self._storage = storage
@@ -64,9 +69,8 @@ class LogWriter(WorkerThread):
         self._busy_since: float | None = None
         self._writes_bytes = 0
         self._began = 0.0  # the last write
-        self.on_written: Callable[[int], None] = lambda size_bytes: None
-        """A callback that receives the size of the entries after each write."""
-        self.traced: TraceSpans | None = None
+        self._on_written = on_written
+        self._traced = traced
         self.latency: LatencyHistogram | None = None
         """Latency of writes; None until measurements are requested."""
 
@@ -121,13 +125,13 @@ class LogWriter(WorkerThread):
             if self.latency is not None:
                 self.latency.note(monotonic() - self._began)
             for batch in batches:
-                if batch.trace and self.traced is not None:
-                    self.traced.record_span(batch.last_index, batch.trace, self._began)
+                if batch.trace and self._traced is not None:
+                    self._traced.record_span(batch.last_index, batch.trace, self._began)
         for send in then:
             self._transport.send(send.to, send.message)
         last_entry = batches[-1].last_entry if batches else reset.last_entry if reset is not None else None
         self._persisted(Persisted(sequence=persist.sequence, last_entry=last_entry, ballot=ballot))
-        self.on_written(size_bytes)
+        self._on_written(size_bytes)
         return found is not None and self._take(found)
 
     def _change(self, item: Any) -> None:

@@ -22,7 +22,7 @@ from geraft.runtime.applying.applier import (
     InstallWork,
     SnapshotMaker,
 )
-from geraft.runtime.applying.costly_entries import ClusterView
+from geraft.runtime.applying.callbacks import ClusterAccess
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.testing.cluster import free_addresses
 
@@ -73,7 +73,7 @@ class Bench:
         self.crashes: list[BaseException] = []
         self.leader_progress = 0, 0  # last applied entry and last entry
         self.questions = 0
-        view = ClusterView(lambda: self.committed, lambda: self.leads, lambda one: self.propose(one), self.ask_leader)
+        view = ClusterAccess(lambda: self.committed, lambda: self.leads, lambda one: self.propose(one), self.ask_leader)
         self.applier = Applier(
             self.app,
             self.storage,

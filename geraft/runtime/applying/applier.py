@@ -18,8 +18,8 @@ from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.batches import BatchApplier, LogReplaced
-from geraft.runtime.applying.callbacks import ApplierEvents, SnapshotMaker
-from geraft.runtime.applying.costly_entries import ClusterView, CostlyEntries
+from geraft.runtime.applying.callbacks import ApplierEvents, ClusterAccess, NodeLinks, SnapshotMaker
+from geraft.runtime.applying.costly_entries import CostlyEntries
 from geraft.runtime.applying.installer import Installer
 from geraft.runtime.applying.outcomes import OutcomeRecorder
 from geraft.runtime.applying.pauses import Pauses, Stopped
@@ -27,6 +27,7 @@ from geraft.runtime.applying.progress import Progress
 from geraft.runtime.applying.retries import NeedsRepair, Retrier
 from geraft.runtime.applying.state_hash_checker import Diverged, StateHashChecker, StateHashReady
 from geraft.runtime.applying.write_behind import WriteBehind
+from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.loop.callers import Proposal, answer_calls
 from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
@@ -110,14 +111,14 @@ class Applier(WorkerThread):
         retry_seconds: float,
         retry_max_seconds: float,
         on_crash: Callable[[BaseException], None],
+        disk_reserve: DiskReserve | None = None,
         pool: ThreadPool | None = None,
         label: str = "",
     ) -> None:
         super().__init__("geraft applier", on_crash, pool)
         self._app = app
         self._label = label
-        self._events = ApplierEvents()
-        self._snapshots = SnapshotMaker()
+        self._links = links = NodeLinks()
         self._phase = ApplierPhase.READY
         self._is_dropping = False  # not a phase, because any thread may set it; it is never reset
         self._postponed: deque[Any] = deque()  # items that were taken from the queue before their turn
@@ -132,18 +133,21 @@ class Applier(WorkerThread):
             pause=self._pause,
             raise_if_stopping=self._pauses.raise_if_stopping,
             show_error=self._show_error,
+            links=links,
             label=label,
         )
         self._app_disk = AppDisk(app, self.retrier, label) if isinstance(app, DiskRaftApp) else None
-        costly = CostlyEntries(storage, self._pause_for_verdict)
+        costly = CostlyEntries(storage, links, self._pause_for_verdict)
         # The lambdas look up the queue at each call, because start() may replace it.
-        self.hash_checker = StateHashChecker(app, self._app_disk, lambda ready: self.queue.put(ready), label)
+        self.hash_checker = StateHashChecker(app, self._app_disk, links, lambda ready: self.queue.put(ready), label)
         self.batches = BatchApplier(
             app,
             storage,
             app_disk=self._app_disk,
             progress=self._progress,
             retrier=self.retrier,
+            links=links,
+            disk_reserve=disk_reserve,
             costly=costly,
             hash_checker=self.hash_checker,
             on_snapshot_request=self._snapshot_request,
@@ -156,6 +160,7 @@ class Applier(WorkerThread):
             progress=self._progress,
             recent=self.recent,
             retrier=self.retrier,
+            links=links,
             on_replaced=self._on_state_replaced,
             label=label,
         )
@@ -165,21 +170,17 @@ class Applier(WorkerThread):
         self.outcomes = OutcomeRecorder(extras.user_class, self.retrier)
         extras.use_leader_first(costly)
 
-    def connect(self, events: ApplierEvents, snapshots: SnapshotMaker, cluster: ClusterView | None = None) -> None:
+    def connect(self, events: ApplierEvents, snapshots: SnapshotMaker, cluster: ClusterAccess | None = None) -> None:
         """Set the components that could only be created after this applier. Call this before the first entry is
         applied.
 
-        cluster: the access to the cluster that is needed for verdicts about costly commands; None for a replay.
+        cluster: None for a replay without a node.
         """
-        self._events = events
-        self._snapshots = snapshots
-        self.retrier.connect(events)
-        self.hash_checker.connect(events, snapshots)
-        self.batches.connect(events, cluster)
-        self._installer.connect(events, snapshots)
+        self._links.events = events
+        self._links.snapshots = snapshots
+        self._links.cluster = cluster
         if cluster is not None:
             self._write_behind.allow(cluster.has_peers)
-            self.retrier.may_repair = cluster.has_other_voters
 
     # Progress and state -----------------------------------------------------------------------------------------------
 
@@ -379,7 +380,7 @@ class Applier(WorkerThread):
         replies: list[Any] | None = [] if work.proposals else None
         self.batches.some_failed = False
         self._phase = ApplierPhase.APPLYING
-        notified = NotifiedBatch(work.last_index) if self._events.wants_topics() else None
+        notified = NotifiedBatch(work.last_index) if self._links.events.wants_topics() else None
         current_batch.set(notified)
         try:
             self._apply_entries(work, replies)
@@ -415,9 +416,9 @@ class Applier(WorkerThread):
         self.outcomes.report()
         if self.batches.deadlines.wants_time:
             self.batches.deadlines.report_if_changed(self.time)
-        self._events.applied(work.last_index)
+        self._links.events.applied(work.last_index)
         if notified is not None and notified.keys:
-            self._events.topics_notified(notified)
+            self._links.events.topics_notified(notified)
         if self.recent.has_waiters:
             self.recent.wake()
 
@@ -433,7 +434,7 @@ class Applier(WorkerThread):
                 index = batch.last_index + 1
             if index < in_memory_from:
                 self._complete(batch)
-                self._events.applied(index - 1)
+                self._links.events.applied(index - 1)
                 self.outcomes.begin()
         for batch in work.batches:
             apply(batch, replies)
@@ -450,7 +451,7 @@ class Applier(WorkerThread):
     def _apply(self, batch: EntryBatch, replies: list[Any] | None) -> None:
         size_bytes = batch.size_bytes
         self._progress.applied_bytes += size_bytes
-        self._snapshots.log_grew(size_bytes)
+        self._links.snapshots.log_grew(size_bytes)
         self.batches.apply(batch, replies, self._yield_timer)
 
     def _complete(self, batch: EntryBatch) -> None:
@@ -464,7 +465,7 @@ class Applier(WorkerThread):
     def _snapshot_request(self, snapshot_request: MakeSnapshot, index: int) -> None:
         """Start the snapshot that process_write asked for. The entry counts as applied even if this fails."""
         if snapshot_request is not MakeSnapshot.COPY:
-            self._snapshots.fold()
+            self._links.snapshots.fold()
         elif self._app_disk is not None:
             self._app_disk.after_next_commit(self._copy)  # a copy holds only what the app has committed
         else:
@@ -474,9 +475,9 @@ class Applier(WorkerThread):
         try:
             store = self._app.copy_snapshot(index)
         except Exception as error:
-            self._snapshots.failed(index, error)
+            self._links.snapshots.failed(index, error)
         else:
-            self._snapshots.copied(index, self.cluster_state.encode(), store)
+            self._links.snapshots.copied(index, self.cluster_state.encode(), store)
 
     def _install(self, work: InstallWork) -> None:
         _fail_callers(work.proposals, "the write is committed; this node got it in a snapshot, without the app's reply")
@@ -514,7 +515,7 @@ class Applier(WorkerThread):
         self.state_error = f"the node answers no reads until it has fetched a snapshot: {damage}"
         self.apply_error = self.state_error
         log.error("%s: %s", self._label, self.state_error)
-        self._events.state_damaged(index, self.state_error)
+        self._links.events.state_damaged(index, self.state_error)
 
     def _quarantine(self, index: int) -> None:
         """Stop applying entries and answering from a state that differs from the majority's."""

@@ -18,8 +18,7 @@ from geraft.core.events import (
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.applying.applier import Applier
-from geraft.runtime.applying.callbacks import ApplierEvents
-from geraft.runtime.applying.costly_entries import ClusterView
+from geraft.runtime.applying.callbacks import ApplierEvents, ClusterAccess
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.runtime.reads.feed_retention import FeedLogRetention
@@ -117,14 +116,14 @@ class NodeApplierEvents(ApplierEvents):
         self._dispatcher.send(signals.snapshot_installed, index=snapshot.index, size_bytes=snapshot.size_bytes)
 
 
-def cluster_view(raft: Raft, events: LoopEvents, transport: PeerTransport) -> ClusterView:
-    """The node's view of its cluster, for the applier's verdicts about costly entries."""
+def cluster_access(raft: Raft, events: LoopEvents, transport: PeerTransport) -> ClusterAccess:
+    """Return the functions through which the applier reaches the core and the leader."""
 
     def ask_leader(on_answer: Callable[[int, int], None]) -> None:
         if events.is_open and (leader_id := raft.leader_id):
             transport.request_progress(leader_id, on_answer)
 
-    return ClusterView(
+    return ClusterAccess(
         committed_index=lambda: min(raft.commit_index, raft.durable_index),
         is_leader=lambda: raft.role is Role.LEADER,
         propose=events.put,
@@ -132,4 +131,5 @@ def cluster_view(raft: Raft, events: LoopEvents, transport: PeerTransport) -> Cl
         has_peers=lambda: bool(raft.peer_ids),
         count_voters=lambda: len(raft.configuration.voter_ids),
         has_other_voters=lambda: any(id != raft.id for id in raft.configuration.voter_ids),
+        last_check_index=lambda: raft.checks.last_index,
     )

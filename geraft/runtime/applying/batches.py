@@ -13,8 +13,8 @@ from geraft.errors import AnswerLost, GeraftError, Refused, StorageCorrupt
 from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand
 from geraft.runtime.applying.app_disk import AppDisk
-from geraft.runtime.applying.callbacks import ApplierEvents
-from geraft.runtime.applying.costly_entries import ClusterView, CostlyEntries
+from geraft.runtime.applying.callbacks import NodeLinks
+from geraft.runtime.applying.costly_entries import CostlyEntries
 from geraft.runtime.applying.deadlines import AppDeadlines
 from geraft.runtime.applying.pauses import Stopped
 from geraft.runtime.applying.progress import Progress
@@ -52,10 +52,10 @@ class BatchApplier:
     The loops over the commands of a batch and _process() run for every write, so they must stay short.
 
     app_disk: the app's own disk; None if it has none.
+    disk_reserve: the node's reserve of disk space; None in a replay.
     on_snapshot_request: a callback that receives what process_write has asked for, and the index of the entry.
     label: the node's name in log messages.
     cluster_state: the ClusterState after the last applied entry.
-    disk_reserve: the node's reserve of disk space; None in a replay.
     some_failed: whether a reply was an error, since the applier last reset this attribute.
     command_index: the index of the command that the app is applying or retrying; 0 between commands. Any thread.
     stuck_index: the index of the command that was being retried when the node stopped; 0 if there is none.
@@ -69,6 +69,8 @@ class BatchApplier:
         app_disk: AppDisk | None,
         progress: Progress,
         retrier: Retrier,
+        links: NodeLinks,
+        disk_reserve: DiskReserve | None,
         costly: CostlyEntries,
         hash_checker: StateHashChecker,
         on_snapshot_request: Callable[[MakeSnapshot, int], None],
@@ -79,20 +81,16 @@ class BatchApplier:
         self._app_disk = app_disk
         self._progress = progress
         self._retrier = retrier
+        self._disk_reserve = disk_reserve
         self._costly = costly
         self._hash_checker = hash_checker
         self._on_snapshot_request = on_snapshot_request
         self._label = label
-        self.deadlines = AppDeadlines(app, retrier, label)
+        self.deadlines = AppDeadlines(app, retrier, links, label)
         self.cluster_state = self._decode(b"")
-        self.disk_reserve: DiskReserve | None = None
         self.some_failed = False
         self.command_index = 0
         self.stuck_index = 0
-
-    def connect(self, events: ApplierEvents, cluster: ClusterView | None) -> None:
-        self.deadlines.connect(events)
-        self._costly.cluster = cluster
 
     def restore(self, encoded: bytes) -> None:
         """Continue with an encoded ClusterState, from a snapshot or from the app's disk.
@@ -205,8 +203,8 @@ class BatchApplier:
 
         Returns the app's reply, or the error that the caller gets instead. In both cases the entry counts as applied.
         """
-        if self.disk_reserve is not None and self.disk_reserve.is_low:
-            self.disk_reserve.note_command(command)
+        if self._disk_reserve is not None and self._disk_reserve.is_low:
+            self._disk_reserve.note_command(command)
         self.command_index = index
         try:
             answer: Any = self._app.process_write(command, index)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from geraft.core.entries import EntryTime, StateHash
 from geraft.core.snapshots import Snapshot
+from geraft.replicated.encoding import EntryVerdict
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.watches.topics import NotifiedBatch
 
@@ -85,3 +88,42 @@ class SnapshotMaker:
     def run_in_background(self, run: Callable[[], None]) -> None:
         """Run something slow on another thread, while the applier goes on."""
         run()
+
+
+class ClusterAccess(NamedTuple):
+    """The functions through which the applier's parts reach the core and the leader. Any thread may call them.
+
+    committed_index: returns the index of the last committed entry that the log store holds.
+    is_leader: returns whether this node leads.
+    propose: appends a verdict if this node leads.
+    ask_leader: asks the leader for its progress, and takes a callback. If the leader answers, the callback receives the
+    index of the leader's last applied entry and the index of its last log entry.
+    has_peers: returns whether the cluster has other members.
+    count_voters: returns the number of voters.
+    has_other_voters: returns whether the cluster has a voter besides this node.
+    last_check_index: returns the index of the newest state check in the log.
+    """
+
+    committed_index: Callable[[], int]
+    is_leader: Callable[[], bool]
+    propose: Callable[[EntryVerdict], None]
+    ask_leader: Callable[[Callable[[int, int], None]], None]
+    has_peers: Callable[[], bool] = bool
+    count_voters: Callable[[], int] = int
+    has_other_voters: Callable[[], bool] = bool
+    last_check_index: Callable[[], int] = int
+
+
+@dataclass(slots=True)
+class NodeLinks:
+    """The rest of the node, as the applier and all its parts see it.
+
+    The applier restores the app before the core exists, so it begins with these defaults. Applier.connect() replaces
+    them.
+
+    cluster: None without a running node.
+    """
+
+    events: ApplierEvents = field(default_factory=ApplierEvents)
+    snapshots: SnapshotMaker = field(default_factory=SnapshotMaker)
+    cluster: ClusterAccess | None = None

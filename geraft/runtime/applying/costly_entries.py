@@ -6,7 +6,7 @@ replicated/costly_commands.py describes the protocol.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.core.entries import INDEX_MAX, EntryKind
@@ -14,6 +14,7 @@ from geraft.core.snapshots import Snapshot
 from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
 from geraft.replicated.encoding import EntryVerdict, decode_verdict
+from geraft.runtime.applying.callbacks import ClusterAccess, NodeLinks
 from geraft.runtime.log_io import read_log
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
@@ -32,40 +33,17 @@ ASK_SECONDS = 0.1
 """Interval at which a node that waits for a verdict asks the leader whether it has applied the entry."""
 
 
-class ClusterView(NamedTuple):
-    """The functions through which CostlyEntries accesses its node. Any thread may call them.
-
-    committed_index: returns the index of the last committed entry that the log store holds.
-    is_leader: returns whether this node leads.
-    propose: appends a verdict if this node leads.
-    ask_leader: asks the leader for its progress, and takes a callback. If the leader answers, the callback receives the
-    index of the leader's last applied entry and the index of its last log entry.
-    has_peers: returns whether the cluster has other members.
-    count_voters: returns the number of voters.
-    has_other_voters: returns whether the cluster has a voter besides this node.
-    """
-
-    committed_index: Callable[[], int]
-    is_leader: Callable[[], bool]
-    propose: Callable[[EntryVerdict], None]
-    ask_leader: Callable[[Callable[[int, int], None]], None]
-    has_peers: Callable[[], bool] = bool
-    count_voters: Callable[[], int] = int
-    has_other_voters: Callable[[], bool] = bool
-
-
 class CostlyEntries(LeaderFirst):
     """Applies or refuses costly commands according to their verdicts in the log. Use it only on the applier's
     thread.
 
-    cluster: the access to the running node. It is None in a replay, where a command without a verdict is accepted.
     pause: a function that sleeps for the given seconds. It returns a snapshot if one was fetched from the leader
     meanwhile, and raises if the node stops.
     """
 
-    def __init__(self, storage: RaftStorage, pause: Callable[[float], Snapshot | None]) -> None:
+    def __init__(self, storage: RaftStorage, links: NodeLinks, pause: Callable[[float], Snapshot | None]) -> None:
         self._storage = storage
-        self.cluster: ClusterView | None = None
+        self._links = links
         self._pause = pause
         self._index = 0  # the entry whose verdict was searched last
         self._verdict: bool | None = None
@@ -74,8 +52,13 @@ class CostlyEntries(LeaderFirst):
         self.snapshot_index = 0
         """Index of the last snapshot that was fetched from the leader while the applier waited for a verdict."""
         self._refused_in_snapshot: tuple[int, ...] = ()
-        self._leader_progress = 0, 0  # as in ClusterView.ask_leader; set by any thread
+        self._leader_progress = 0, 0  # as in ClusterAccess.ask_leader; set by any thread
         self._asked_at = 0.0
+
+    @property
+    def cluster(self) -> ClusterAccess | None:
+        """The access to the running node. It is None in a replay, where a command without a verdict is accepted."""
+        return self._links.cluster
 
     @property
     def leads(self) -> bool:

@@ -9,7 +9,7 @@ from geraft.common.logs import Logger
 from geraft.core.entries import EntryTime
 from geraft.errors import Refused
 from geraft.replicated.applied_time import AppliedTime, due_in_us
-from geraft.runtime.applying.callbacks import ApplierEvents
+from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.applying.retries import Retrier
 
 log = Logger(__name__)
@@ -23,18 +23,15 @@ class AppDeadlines:
     label: the node's name in log messages.
     """
 
-    def __init__(self, app: RaftApp, retrier: Retrier, label: str) -> None:
+    def __init__(self, app: RaftApp, retrier: Retrier, links: NodeLinks, label: str) -> None:
         self._app = app
         self._retrier = retrier
         self._label = label
-        self._events = ApplierEvents()
+        self._links = links
         self.wants_time = overrides_time_passed(app)
         self.time_came_last = False
         self._reported_due_us: int | None = 0
         self._logged_error = ""
-
-    def connect(self, events: ApplierEvents) -> None:
-        self._events = events
 
     def pass_time(self, time: AppliedTime, index: int) -> None:
         """Call time_passed() before the batch that begins at index, so that the app can handle its due deadlines.
@@ -58,7 +55,7 @@ class AppDeadlines:
         self._logged_error = error
         if due_us != self._reported_due_us:
             self._reported_due_us = due_us
-            self._events.deadline_changed(time, due_us)
+            self._links.events.deadline_changed(time, due_us)
 
     def _next_due_us(self, time: EntryTime) -> tuple[int, str]:
         """Return the elapsed_us of the app's next deadline, or 0 for none, and the app's error, or ""."""

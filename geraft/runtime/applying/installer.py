@@ -11,7 +11,7 @@ from geraft.common.logs import Logger
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.batches import BatchApplier
-from geraft.runtime.applying.callbacks import ApplierEvents, SnapshotMaker
+from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.applying.pauses import Stopped
 from geraft.runtime.applying.progress import Progress
 from geraft.runtime.applying.retries import Retrier
@@ -40,6 +40,7 @@ class Installer:
         progress: Progress,
         recent: RecentEntries,
         retrier: Retrier,
+        links: NodeLinks,
         on_replaced: Callable[[], None],
         label: str,
     ) -> None:
@@ -51,13 +52,8 @@ class Installer:
         self._retrier = retrier
         self._on_replaced = on_replaced
         self._label = label
-        self._events = ApplierEvents()
-        self._snapshots = SnapshotMaker()
+        self._links = links
         self._fetch_error = ""  # of the last failed fetch
-
-    def connect(self, events: ApplierEvents, snapshots: SnapshotMaker) -> None:
-        self._events = events
-        self._snapshots = snapshots
 
     def resume_from_app_disk(self, state: StoredState) -> bool:
         """Resume from the state on the app's own disk. Return False if there is no state that fits this log."""
@@ -87,8 +83,8 @@ class Installer:
         self._progress.reset_to(snapshot.index)
         log.info("%s: installed snapshot %d.%d, %d bytes", self._label, *snapshot.last_entry, snapshot.size_bytes)
         self._batches.deadlines.report(cluster_state.time.entry)  # the log time has changed with the snapshot
-        self._events.applied(snapshot.index)
-        self._events.installed(snapshot)
+        self._links.events.applied(snapshot.index)
+        self._links.events.installed(snapshot)
         self._recent.wake()
 
     def save_fetched(self, fetch: SnapshotFetch) -> Snapshot | None:
@@ -96,17 +92,17 @@ class Installer:
 
         This blocks the applier, which has nothing to apply until the snapshot is complete.
         """
-        self._snapshots.on_fetch_started(fetch.last_entry.index)
+        self._links.snapshots.on_fetch_started(fetch.last_entry.index)
         try:
             snapshot = fetch.save(self._app.save_snapshot)
         except Exception as error:
-            self._snapshots.discard(fetch.last_entry.index, fetched=True)
+            self._links.snapshots.discard(fetch.last_entry.index, fetched=True)
             if isinstance(error, FetchCancelled):
                 log.info("%s: fetching snapshot %d.%d was cancelled", self._label, *fetch.last_entry)
             else:
                 self._report_failed_fetch(fetch, error)
             return None
-        self._events.fetched(fetch, snapshot)
+        self._links.events.fetched(fetch, snapshot)
         return snapshot
 
     def _report_failed_fetch(self, fetch: SnapshotFetch, error: Exception) -> None:
@@ -119,4 +115,4 @@ class Installer:
         log.log(level, message, self._label, *fetch.last_entry, fetch.leader, error)
         with contextlib.suppress(Stopped):
             self._retrier.pause_once()
-        self._events.fetched(fetch, None)
+        self._links.events.fetched(fetch, None)

@@ -12,7 +12,7 @@ from geraft.app import MakeSnapshot
 from geraft.common.logs import Logger
 from geraft.errors import ClassEdited, Refused
 from geraft.replicated.app_databases import PagesDamaged
-from geraft.runtime.applying.callbacks import ApplierEvents
+from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.applying.pauses import Stopped
 from geraft.threads.signal_handlers import raised_by_signal_handler
 
@@ -55,8 +55,6 @@ class Retrier:
     raise_if_stopping: a function that raises Stopped if the node stops.
     show_error: a callback that receives the description of each failure, and "" when the call has succeeded.
     label: the node's name in log messages.
-    may_repair: a function that returns whether another member can replace damaged files. If so, `call` and `retry`
-    raise NeedsRepair for PagesDamaged.
     """
 
     def __init__(
@@ -67,6 +65,7 @@ class Retrier:
         pause: Callable[[float], None],
         raise_if_stopping: Callable[[], None],
         show_error: Callable[[str], None],
+        links: NodeLinks,
         label: str,
     ) -> None:
         self.first_seconds = first_seconds
@@ -75,11 +74,13 @@ class Retrier:
         self._raise_if_stopping = raise_if_stopping
         self._show_error = show_error
         self._label = label
-        self.may_repair: Callable[[], bool] = bool
-        self._events = ApplierEvents()
+        self._links = links
 
-    def connect(self, events: ApplierEvents) -> None:
-        self._events = events
+    def may_repair(self) -> bool:
+        """Return whether another member can replace damaged files. If so, `call` and `retry` raise NeedsRepair for
+        PagesDamaged."""
+        cluster = self._links.cluster
+        return cluster is not None and cluster.has_other_voters()
 
     def call(self, called: str, call: Callable[[], None], index: int) -> None:
         """Call the app, and retry while it raises. Raises Stopped, and Refused if the first attempt raises it.
@@ -144,4 +145,4 @@ class Retrier:
         if attempt == 1 and called == "process_write":
             message += ". If the command itself is invalid, process_write must raise geraft.Refused"
         log.error(message, self._label, failure, exc_info=error if attempt == 1 else None)
-        self._events.apply_failed(index, attempt, error)
+        self._links.events.apply_failed(index, attempt, error)

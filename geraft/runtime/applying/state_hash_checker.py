@@ -14,7 +14,7 @@ from geraft.core.entries import HASH_VERSION_BYTES, EntryId, StateCheck, StateHa
 from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
-from geraft.runtime.applying.callbacks import ApplierEvents, SnapshotMaker
+from geraft.runtime.applying.callbacks import NodeLinks
 
 log = Logger(__name__)
 
@@ -53,25 +53,27 @@ class StateHashChecker:
     app_disk: the app's own disk; None if it has none.
     on_ready: a callback that receives each hash that was computed on another thread, and queues it for the applier.
     label: the node's name in log messages.
-    is_newest_check: a callback that returns whether the log has no later state check.
     sound_index: the index of the last check at which the state matched the majority's.
     differing: the checks at which the state did not match.
     seconds: the time that the last advisory hash took.
     """
 
     def __init__(
-        self, app: RaftApp, app_disk: AppDisk | None, on_ready: Callable[[StateHashReady], None], label: str
+        self,
+        app: RaftApp,
+        app_disk: AppDisk | None,
+        links: NodeLinks,
+        on_ready: Callable[[StateHashReady], None],
+        label: str,
     ) -> None:
         self._app = app
         self._app_disk = app_disk
         self._on_ready = on_ready
         self._label = label
-        self._events = ApplierEvents()
-        self._snapshots = SnapshotMaker()
+        self._links = links
         self._makes = overrides_state_hash(app)
         user_class = None if self._makes else extras_of(app).user_class
         self._default_hash = user_class.default_hash if user_class is not None else None
-        self.is_newest_check: Callable[[int], bool] = lambda index: False
         self.seconds = 0.0
         self._proved: StateHash | None = None
         """The majority's hash from a check of whole states, kept until this node has finished computing its own
@@ -82,11 +84,6 @@ class StateHashChecker:
         discarded."""
         self.sound_index = 0
         self.differing: list[int] = []
-
-    def connect(self, events: ApplierEvents, snapshots: SnapshotMaker) -> None:
-        """Set the receiver of the results, and the owner of the thread for hashes in the background."""
-        self._events = events
-        self._snapshots = snapshots
 
     @property
     def is_advisory(self) -> bool:
@@ -105,7 +102,7 @@ class StateHashChecker:
 
         entry: the entry that holds the check.
         """
-        if self.is_wrong(cluster_state, check.agreed) and self._events.quarantines:
+        if self.is_wrong(cluster_state, check.agreed) and self._links.events.quarantines:
             raise Diverged(entry.index - 1)
         if check.full and self._app_disk is not None:
             self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
@@ -118,12 +115,12 @@ class StateHashChecker:
         is_outdated = ready.replacements != self._replacements
         if is_outdated:
             return False
-        return self._take_and_report(cluster_state, ready.made) and self._events.quarantines
+        return self._take_and_report(cluster_state, ready.made) and self._links.events.quarantines
 
     def report_divergence(self, index: int, error: str) -> None:
         """Log and report that the state after index is in quarantine."""
         log.error("%s: %s", self._label, error)
-        self._events.state_diverged(index, self.sound_index, error)
+        self._links.events.state_diverged(index, self.sound_index, error)
 
     def report_repair(self) -> None:
         """Log that a snapshot has replaced the state that was in quarantine."""
@@ -153,7 +150,7 @@ class StateHashChecker:
 
     def _take_and_report(self, cluster_state: ClusterState, made: StateHash) -> bool:
         is_wrong = self.take(cluster_state, made)
-        self._events.state_hashed(made)
+        self._links.events.state_hashed(made)
         return is_wrong
 
     def _make(self, index: int, full: bool) -> StateHash | None:
@@ -164,7 +161,7 @@ class StateHashChecker:
                 return self._make_advisory(index)
             hash = self._app.state_hash(index, full)
             if callable(hash):
-                self._snapshots.run_in_background(
+                self._links.snapshots.run_in_background(
                     partial(self._make_in_background, hash, index, full, self._replacements)
                 )
                 return None
@@ -178,7 +175,8 @@ class StateHashChecker:
 
         The hash is skipped while the node catches up, because its log may contain thousands of old checks.
         """
-        if self._default_hash is None or not self.is_newest_check(index):
+        cluster = self._links.cluster
+        if self._default_hash is None or cluster is None or index != cluster.last_check_index():
             return None
         began = thread_time()
         hash = self._default_hash()

@@ -88,6 +88,7 @@ class CallHandler:
     applied_birth: a function that returns the cluster's birth according to the applied entries.
     make_leases: a function that creates the LeaseHandler; None if the app has no databases.
     level_allowed: the highest feature level that this node's settings permit.
+    followers_read: whether this node answers linearizable reads while it follows.
     """
 
     holds_client_writes = False
@@ -113,6 +114,7 @@ class CallHandler:
         cluster_level: Callable[[], int],
         applied_birth: Callable[[], Birth],
         level_allowed: int,
+        followers_read: bool,
         make_leases: Callable[..., LeaseHandler] | None = None,
         label: str,
     ) -> None:
@@ -142,7 +144,9 @@ class CallHandler:
             propose=self._propose_level,
             label=label,
         )
-        self.follower_reads = FollowerReads(driver, callers, inbox, transport, self._redirect)
+        self.follower_reads = FollowerReads(
+            driver, callers, inbox, transport, self._redirect, is_enabled=followers_read
+        )
         self.topic_waits = TopicWaits(driver, callers, key_authorizer)
         self.leases = None
         if make_leases is not None:

@@ -59,7 +59,7 @@ class FollowerReads:
     Use it only in the node loop, unless a method states otherwise.
 
     forward: a function that forwards reads to the leader.
-    enabled: whether followers answer reads at all (Config.followers_read).
+    is_enabled: whether followers answer reads at all (ComponentSettings.followers_read).
     """
 
     def __init__(
@@ -69,8 +69,10 @@ class FollowerReads:
         inbox: Inbox,
         transport: PeerTransport,
         forward: Callable[[list[Call]], None],
+        *,
+        is_enabled: bool = True,
     ) -> None:
-        self.enabled = True
+        self._is_enabled = is_enabled
         self._driver = driver
         self._raft = driver.raft
         self._callers = callers
@@ -94,7 +96,7 @@ class FollowerReads:
         Each leader has its own object, so that no read waits behind a request to a former leader that does not answer.
         """
         leader_id, questions = self._raft.leader_id, self._questions
-        if not self.enabled or not self._transport.can_ask_read_index(leader_id):
+        if not self._is_enabled or not self._transport.can_ask_read_index(leader_id):
             return None
         if questions.term != term or questions.leader_id != leader_id:
             questions = self._questions = LeaderQuestions(self._transport, leader_id, term, lambda: self._raft.term)
@@ -104,7 +106,7 @@ class FollowerReads:
         """Start the reads that this follower can answer; return the others."""
         raft = self._raft
         leader_id = raft.leader_id
-        if not self.enabled or leader_id in ("", raft.id) or self._refused_in == raft.term:
+        if not self._is_enabled or leader_id in ("", raft.id) or self._refused_in == raft.term:
             return calls
         others: list[Call] = []
         own: dict[bool, list[Call]] = {}

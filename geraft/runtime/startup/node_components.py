@@ -26,7 +26,7 @@ from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
 from geraft.replicated.app_extras import extras_of
 from geraft.runtime.applying.applier import Applier
-from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_view
+from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_access
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
 from geraft.runtime.clock_anchor import ClockAnchorFile
 from geraft.runtime.disk_reserve import DiskReserve
@@ -131,12 +131,18 @@ class NodeComponents:
         self.stall_reporter = StallReporter(self.stalls, dispatcher, clock)
         self.dispatcher = dispatcher
         self.events = events = self.events_kind()
-        self.log_writer = LogWriter(storage, events.persisted, events.put, on_crash, storage_pool)
-        self.log_writer.traced = self._spans("log_write")
         self.disk = DiskReserve(self.extras, storage.path, settings.disk_reserve_bytes, label)
+        self.log_writer = LogWriter(
+            storage,
+            events.persisted,
+            events.put,
+            on_crash,
+            storage_pool,
+            on_written=self.disk.written,
+            traced=self._spans("log_write"),
+        )
         self._anchor = ClockAnchorFile(storage.clock_path, lambda item: self.log_writer.queue.put(item))
         self.store_opener = StoreOpener(storage, self.disk, self._anchor)
-        self.log_writer.on_written = self.disk.written
         self.log_reader = LogReader(storage, events.put, on_crash, storage_pool)
         self.applier = applier = self.applier_kind(
             app,
@@ -144,10 +150,10 @@ class NodeComponents:
             retry_seconds=settings.apply_retry_seconds,
             retry_max_seconds=settings.apply_retry_max_seconds,
             on_crash=on_crash,
+            disk_reserve=self.disk,
             pool=app_pool,
             label=label,
         )
-        applier.batches.disk_reserve = self.disk
         self.feed_retention = FeedLogRetention(
             applier, events.put_without_waking, settings.feed_log_bytes_max, self.disk
         )
@@ -201,7 +207,6 @@ class NodeComponents:
         self.identity = identity = state.identity
         self.inbox = inbox
         applier = self.applier
-        checker = applier.hash_checker
         usable = usable_snapshots(state, snapshot)
         applied_index = max(applier.done_index, usable[-1].index if usable else 0)
         now_seconds, wall_us = self.clock(), to_microseconds(self._wall_clock())
@@ -219,12 +224,11 @@ class NodeComponents:
             log_time=self._anchor.resumed_time(max(self.store_opener.log_time, applier.time), now_seconds, wall_us),
             applied_index=applied_index,
             edited_index=edited_index_at_start(applied_index, applier.feed_indexes) if self.has_user_code else 0,
-            check_mode=state_check_mode(self.app, is_advisory=checker.is_advisory),
+            check_mode=state_check_mode(self.app, is_advisory=applier.hash_checker.is_advisory),
             retention=self.feed_retention.begin(identity.store_id, state.last_entry.index),
             is_newcomer=is_newcomer,
         )
         self.events.connect(inbox, raft)
-        checker.is_newest_check = lambda index: index == raft.checks.last_index
         return raft
 
     def connect(
@@ -301,12 +305,12 @@ class NodeComponents:
             cluster_level=lambda: applier.cluster_state.feature_level,
             applied_birth=lambda: applier.cluster_state.birth_in(self.identity.cluster_id),
             level_allowed=settings.level_allowed,
+            followers_read=settings.followers_read,
             make_leases=make_leases,
             label=label,
         )
         reclaimer = SpaceReclaimer(self.disk, snapshot_manager, self.extras, calls.propose_nothing, self.clock)
         self.monitor.disk_chores.append(reclaimer.free_space)
-        calls.follower_reads.enabled = settings.followers_read
         admin_requests = AdminRequestHandler(
             driver,
             callers,
@@ -341,7 +345,7 @@ class NodeComponents:
             calls.topic_waits,
             applying,
         )
-        cluster = cluster_view(self.raft, events, transport)
+        cluster = cluster_access(self.raft, events, transport)
         applier.connect(self.applier_events, snapshot_manager, cluster)
         if (databases := self.extras.databases) is not None:
             self.monitor.disk_chores.append(FileCare(databases, applier, snapshot_manager, self.disk, label).look_soon)

@@ -215,7 +215,7 @@ class PromptApplier(Applier):
         super()._snapshot_request(snapshot_request, index)
 
     def _copy(self, index: int) -> None:
-        manager = self._snapshots
+        manager = self._links.snapshots
         assert isinstance(manager, SnapshotManager)
         error = manager.error
         super()._copy(index)
