@@ -15,7 +15,7 @@ from typing import NoReturn
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
-from geraft.replicated.app_extras import AppExtras, OffersExtras, extras_of
+from geraft.runtime.extension import ExtendsNode, NodeExtension, extension_of
 from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
     CHUNK_BYTES,
@@ -142,7 +142,7 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
         raise ConfigError(
             f"repository must be a SnapshotRepository, such as FileRepository(directory), not {repository!r}"
         )
-    make_adapter = extras_of(app).make_adapter
+    make_adapter = extension_of(app).make_adapter
     if make_adapter is not None:
         return make_adapter(app, repository)
     kind = type(app)
@@ -151,7 +151,7 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     return (TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
 
 
-class _SimpleAppAdapter(RaftApp, OffersExtras):
+class _SimpleAppAdapter(RaftApp, ExtendsNode):
     def __init__(self, app: SimpleRaftApp, repository: SnapshotRepository | None) -> None:
         self.app = app
         self._given = repository
@@ -220,9 +220,8 @@ class _SimpleAppAdapter(RaftApp, OffersExtras):
             copy = partial(_raise, error)
         self._copies[index] = copy
 
-    def _geraft_extras(self) -> AppExtras:
-        extras = extras_of(self.app)
-        return AppExtras(way_out=extras.way_out, space_need=extras.space_need, prepare_snapshot=extras.prepare_snapshot)
+    def _geraft_extension(self, outer: object) -> NodeExtension:
+        return extension_of(self.app)
 
     def begin_chunks(self, snapshot_index: int) -> Callable[[], Iterable[bytes]]:
         """Copy the app's state, and return a function that makes the chunks of its snapshot."""

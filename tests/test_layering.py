@@ -1,4 +1,4 @@
-"""Imports point one way: node -> runtime -> core. This file checks every import in geraft/ and in the plugins."""
+"""Imports point one way: tools -> applications -> toolkit. This file checks all imports of geraft and its plugins."""
 
 from __future__ import annotations
 
@@ -13,455 +13,28 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 
-CORE_TYPES = {"core.entries", "core.membership", "core.messages", "core.snapshots"}
-PLAIN = {
-    "errors",
-    "names",
-    "config",
-    "replicated.encoding",
-    "pb",
-    "common.logs",
-    "common.platform",
-    "common.private_names",
-}
+TOOLKIT = [
+    "core",
+    "errors names app signals config rights files common pb",
+    "threads",
+    "calls plugins tracing watches feeds replicated storage security",
+    "transport",
+    "runtime",
+    "simple client backups node service",
+]
+APPLICATIONS = "objects opening structures kv sql pages db sites"
+TOOLS = ["geraft recovery words webhook web frameworks doctor", "testing admin", "cli __main__"]
+TIERS = [tier.split() for tier in (*TOOLKIT, APPLICATIONS, *TOOLS)]
+"""The packages and root modules, from the bottom up. Each may import its own tier and the lower ones, without cycles.
+"geraft" stands for the public names in geraft/__init__.py."""
 
-# Parts of geraft that each part may import. The longest name that matches a module applies. "*" is everything, "" the
-# public names of geraft itself. Each part except the core may also import common.time_limits and common.urls.
-MAY_IMPORT: dict[str, set[str]] = {
-    "": {"*"},  # geraft/__init__.py re-exports
-    "common": set(),
-    "calls": set(),
-    "replicated": set(),
-    "common.lazy": {"common.kept_sources"},
-    "common.private_names": {"common.logs"},
-    "common.same_release": {"common.versions", "errors"},
-    "common.signatures": set(),
-    "common.mod_wsgi": {"errors"},
-    "common.this_process": {"names"},
-    "errors": set(),
-    "names": {"errors"},
-    "common.forks": {"common.mod_wsgi", "common.platform", "errors"},
-    "common.platform": {"errors"},
-    "app": set(),
-    "common.logs": {"names"},
-    "pb": {"pb"},
-    "signals": set(),
-    "plugins": {"common.lazy", "common.logs", "errors", "threads.signal_handlers"},
-    # The package threads is below everything.
-    "threads": {"common.forks", "common.logs", "common.platform", "common.private_names", "errors", "files", "threads"},
-    "security": {"common.logs", "common.platform", "errors", "files", "names", "security", "simple", "threads.native"},
-    "calls.requests": {"errors", "threads.waiters", *CORE_TYPES},
-    "calls.pending": {"threads"},
-    "calls.waiting_writes": set(),
-    "calls.membership": {"errors", "names", "core.membership"},
-    "rights": {"errors", "names", "pb"},
-    "tracing": {"calls.requests"},
-    "common.versions": set(),
-    "replicated.layered_dict": {"replicated.seeded_dict"},
-    "replicated.state_hash": {"replicated.layered_dict"},
-    "replicated.costly_commands": set(),
-    "replicated.user_class": set(),
-    "replicated.app_databases": {"errors", "replicated.pending_entries", "replicated.space_needs"},
-    "replicated.app_extras": {
-        "app",
-        "replicated.app_databases",
-        "replicated.costly_commands",
-        "replicated.space_needs",
-        "replicated.user_class",
-    },
-    "replicated.space_needs": set(),
-    "backups": {
-        "backups",
-        "client",
-        "core.entries",
-        "feeds",
-        "files",
-        "security",
-        "storage.file_systems",
-        *PLAIN,
-    },
-    "backups.settings": {"errors", "security.at_rest"},
-    "pages.space_use": {"objects.calls", "pages", "replicated.space_needs"},
-    "replicated.unknown_commands": {"common.logs", "errors"},
-    "threads.per_process": {"threads"},
-    "calls.readiness_read": {"calls.requests", "errors", "threads"},
-    "calls.fresh_reads": {"calls.requests", "errors", "threads"},
-    "files": {"common.platform"},
-    "common.environment": {"errors"},
-    "config": {"common.environment", "errors"},
-    "replicated.encoding": {"common.versions", "errors", "names", "pb", *CORE_TYPES},
-    "replicated.pending_entries": {"app"},
-    "replicated.query_time": {"app"},
-    "replicated.applied_time": {"app", "core.entries", "pb"},
-    "feeds": {"app", "calls.requests", "common.lazy", "common.logs", "errors", "feeds", "names", "pb", "threads"},
-    "replicated.sessions": {"errors", "pb"},
-    "replicated.cluster_state": {
-        "errors",
-        "feeds.marks",
-        "pb",
-        "replicated.applied_time",
-        "replicated.encoding",
-        "replicated.sessions",
-        "rights",
-        *CORE_TYPES,
-    },
-    "core": {"core"},
-    "storage": {"common.lazy", "common.signatures", "files", "storage", *CORE_TYPES, *PLAIN},
-    "storage.lease_file": {"common.platform", "files", "threads.signal_handlers"},
-    "transport": {
-        "app",
-        "calls.requests",
-        "common.forks",
-        "common.moved_modules",
-        "common.versions",
-        "core.admission",
-        "core.standing",
-        "feeds.items",
-        "feeds.marks",
-        "files",
-        "replicated.applied_time",
-        "rights",
-        "security",
-        "threads",
-        "tracing",
-        "transport",
-        *CORE_TYPES,
-        *PLAIN,
-    },
-    "runtime": {
-        "app",
-        "calls.readiness_read",
-        "calls.requests",
-        "common.forks",
-        "common.moved_modules",
-        "common.versions",
-        "core",
-        "feeds",
-        "files",
-        "replicated.space_needs",
-        "replicated.app_databases",
-        "replicated.app_extras",
-        "replicated.applied_time",
-        "replicated.cluster_state",
-        "replicated.costly_commands",
-        "replicated.pending_entries",
-        "replicated.sessions",
-        "replicated.user_class",
-        "rights",
-        "runtime",
-        "security",
-        "signals",
-        "storage.base",
-        "storage.lease_file",
-        "storage.newcomer_mark",
-        "storage.outcome_record",
-        "storage.set_aside",
-        "threads",
-        "tracing",
-        "transport",
-        "watches.topics",
-        *PLAIN,
-    },
-    "simple": {
-        "app",
-        "common.logs",
-        "errors",
-        "replicated.app_extras",
-        "storage.file_systems",
-        "storage.snapshot_repositories",
-    },
-    "client": {
-        "app",
-        "calls",
-        "client",
-        "common.forks",
-        "feeds",
-        "rights",
-        "runtime.reports.measurements",
-        "runtime.reports.status",
-        "security",
-        "threads",
-        "threads.per_process",
-        "tracing",
-        "transport",
-        *CORE_TYPES,
-        *PLAIN,
-    },
-    "recovery": {
-        *("core.entries", "core.membership", "errors", "names", "replicated.sessions", "storage.base"),
-        *("pages.fallback", "pages.files.names", "storage.snapshot_repositories"),
-    },
-    "node": {
-        "app",
-        "backups",
-        "calls",
-        "client",
-        "client.retry",
-        "common.kept_sources",
-        "common.lazy",
-        "common.same_release",
-        "common.this_process",
-        "core",
-        "feeds",
-        "files",
-        "node",
-        "plugins",
-        "runtime",
-        "runtime.reports.measurements",
-        "runtime.startup.shared_runtime",
-        "runtime.reports.status",
-        "security",
-        "signals",
-        "storage",
-        "storage.base",
-        "storage.disk",
-        "storage.store_lock",
-        "threads",
-        "threads.per_process",
-        "tracing",
-        "transport",
-        *PLAIN,
-    },
-    "sql": {
-        "app",
-        "common.lazy",
-        "common.logs",
-        "common.scratch_directory",
-        "errors",
-        "files",
-        "node",
-        "objects",
-        "replicated.app_extras",
-        "replicated.space_needs",
-        "replicated.state_hash",
-        "replicated.costly_commands",
-        "replicated.unknown_commands",
-        "simple",
-        "sql",
-        "storage.sqlite_file",
-        "threads.native",
-    },
-    "pages": {
-        "common.moved_modules",
-        *(
-            "app",
-            "common.forks",
-            "common.logs",
-            "common.platform",
-            "common.scratch_directory",
-            "errors",
-            "files",
-            "names",
-            "objects.app",
-            "pages",
-            "replicated.app_databases",
-            "replicated.space_needs",
-            "runtime.reports.status",
-            "storage.snapshot_repositories",
-        ),
-        *("simple", "threads.native", "threads.signal_handlers", "threads.waiters", "watches.notifications"),
-    },
-    "pages.app": {
-        *("app", "errors", "names", "objects.app", "pages", "runtime.loop.lease_handler", "runtime.reports.status"),
-        *("common.versions", "files", "replicated.app_databases", "replicated.app_extras", "simple"),
-        "replicated.pending_entries",
-        "replicated.query_time",
-        "replicated.space_needs",
-        "storage.base",
-        "watches.notifications",
-    },
-    "pages.fallback": {
-        *("core.entries", "core.snapshots", "errors", "pages", "replicated.app_databases"),
-        *("storage.base", "storage.snapshot_repositories"),
-    },
-    "pages.leases": {
-        "calls.requests",
-        "core",
-        "errors",
-        "names",
-        "pages",
-        "pb",
-        "replicated.sessions",
-        "runtime",
-        "threads",
-    },
-    "db": {
-        "common.mod_wsgi",
-        "calls.waiting_writes",
-        "calls.web_requests",
-        "storage.lease_file",
-        *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
-        *("calls.requests", "client", "common.forks", "common.logs", "names", "pb", "watches.notifications"),
-    },
-    "db.slow_writers": {
-        "calls.web_requests",
-        "calls.requests",
-        "common.logs",
-        "common.this_process",
-        "db",
-        "pages",
-        "pb",
-        "threads",
-    },
-    "frameworks": {
-        *("calls", "client", "common.logs", "errors", "frameworks", "node", "security", "sites", "structures"),
-        *("files", "opening", "storage.outcome_record", "threads", "web"),
-        *("objects.calls", "objects.values", "storage.lease_file"),
-    },
-    "doctor.page_read": {"calls", "client", "db.probe", "errors", "runtime.reports.status", "threads"},
-    "db.probe": {"calls.readiness_read", "db", "errors"},
-    "db.other_release": {"common.versions", "db", "errors", "node", "pages", "threads"},
-    "db.decimals": {"names"},
-    "db.dialect": {"db", "errors", "sites"},
-    "db.url_nodes": {
-        *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
-        *("structures", "threads"),
-    },
-    "db.uploads": {"calls.web_requests", "common.environment", "db", "errors"},
-    "db.upload_export": {"common.platform", "db.upload_names", "db.uploads", "files", "storage.node_files"},
-    "db.upload_names": set(),
-    "db.upload_import": {"db.uploads"},
-    "db.adapter": {"db.adapter", "threads.native"},
-    "watches": {"errors", "threads", "watches"},
-    "words": {"kv", "names", "objects", "pages.commands", "sql"},
-    "objects": {
-        "app",
-        "replicated.pending_entries",
-        "calls.pending",
-        "calls.requests",
-        "calls.waiting_writes",
-        "common.lazy",
-        "common.logs",
-        "common.same_release",
-        "common.signatures",
-        "common.this_process",
-        "common.versions",
-        "core.entries",
-        "errors",
-        "node",
-        "objects",
-        "replicated.app_extras",
-        "replicated.background_work",
-        "replicated.layered_dict",
-        "replicated.unknown_commands",
-        "rights",
-        "simple",
-        "threads",
-        "threads.per_process",
-    },
-    "structures": {
-        "app",
-        "client.outages",
-        "client.retry",
-        "common.lazy",
-        "common.logs",
-        "common.moved_modules",
-        "common.versions",
-        "errors",
-        "objects",
-        "pages.app",
-        "replicated.background_work",
-        "replicated.layered_dict",
-        "replicated.pending_entries",
-        "replicated.query_time",
-        "replicated.seeded_dict",
-        "replicated.state_hash",
-        "rights",
-        "signals",
-        "structures",
-        "threads",
-        "watches",
-    },
-    "opening": {
-        "common.same_release",
-        *("app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native"),
-        *("backups.settings", "transport.serving.listening_sockets", *PLAIN),
-    },
-    "sites": {
-        "backups.settings",
-        "client",
-        "config",
-        "errors",
-        "names",
-        "node",
-        "opening",
-        "security",
-        "storage.store_lock",
-    },
-    "webhook": {
-        "common.logs",
-        "errors",
-        "feeds",
-        "names",
-        "node",
-        "pages.commands",
-        "threads.forked_greenlets",
-        "words",
-    },
-    "web": {
-        "doctor.page_read",
-        "calls.requests",
-        "common.logs",
-        "errors",
-        "calls.web_requests",
-        "plugins",
-        "runtime.reports.status",
-        "structures.base.repeated_writes",
-    },
-    "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
-    "kv": {
-        "app",
-        "common.lazy",
-        "common.logs",
-        "errors",
-        "kv",
-        "names",
-        "pb",
-        "replicated.app_extras",
-        "replicated.background_work",
-        "replicated.layered_dict",
-        "replicated.space_needs",
-        "replicated.state_hash",
-        "replicated.unknown_commands",
-        "rights",
-        "simple",
-        "watches",
-    },
-    "doctor": {"common.platform", "common.versions", "config", "doctor", "names", "security"},
-    "admin": {
-        *("admin", "client", "doctor.disk", "kv", "objects.factory", "plugins", "runtime.reports.measurements"),
-        *("doctor.faults", "security", "sites", "testing.cluster", "testing.ports", "threads.forked_greenlets"),
-        *("doctor.survival", "transport.protocol.groups", *PLAIN),
-    },
-    "cli": {"*"},
-    "__main__": {"cli"},
-    "testing": {
-        "",
-        "app",
-        "calls.requests",
-        "client",
-        "common.versions",
-        "core",
-        "feeds",
-        "kv",
-        "node",
-        "objects",
-        "replicated.app_extras",
-        "replicated.pending_entries",
-        "replicated.sessions",
-        "runtime",
-        "security",
-        "signals",
-        "simple",
-        "sql",
-        "storage",
-        "structures",
-        "testing",
-        "threads",
-        "transport",
-        *PLAIN,
-    },
-}
+CORE_TYPES = {"core.entries", "core.membership", "core.messages", "core.snapshots", "core.admission", "core.standing"}
+NARROW_IMPORTS = [
+    (f"{' '.join(TOOLKIT[1:5])} simple client backups {APPLICATIONS}", "core", CORE_TYPES),
+    (f"simple {APPLICATIONS}", "runtime", {"runtime.extension", "runtime.node_view", "runtime.reports.status"}),
+    ("storage", "threads", {"threads.signal_handlers"}),
+]
+"""Importers, a lower package, and the only modules of that package which they may import."""
 
 # The core gets time and random numbers from outside.
 CORE_MUST_NOT_KNOW = {
@@ -512,28 +85,31 @@ def imports_of(source: str, module: str, known: set[str]) -> Iterator[tuple[str,
             yield full if full in known else base, typing_only
 
 
-def longest_rule(part: str) -> str:
-    fitting = [rule for rule in MAY_IMPORT if rule == "" or part == rule or part.startswith(rule + ".")]
-    return max(fitting, key=len) if part else ""
+def room_of(module: str) -> str:
+    """Return the package or root module to which a module of geraft belongs."""
+    return module.removeprefix("geraft.").split(".")[0]
+
+
+def may_import(module: str, imported: str) -> bool:
+    tier_of = {room: number for number, tier in enumerate(TIERS) for room in tier}
+    room, imported_room = room_of(module), room_of(imported)
+    for importers, package, allowed in NARROW_IMPORTS:
+        if room in importers.split() and imported_room == package:
+            return imported.removeprefix("geraft.") in allowed
+    return imported_room in tier_of and tier_of[imported_room] <= tier_of[room]
 
 
 def complaints(source: str, module: str, known: set[str]) -> list[str]:
     """Return the forbidden imports of a module of geraft. known: names of all modules."""
-    part = module.removeprefix("geraft").removeprefix(".")
-    rule = longest_rule(part)
-    if part and not rule:
-        return [f"{module}: tests/test_layering.py has no rule for it: add one"]
+    if not any(room_of(module) in tier for tier in TIERS):
+        return [f"{module}: tests/test_layering.py has no tier for it: add it to one"]
     wrong = []
     for imported, typing_only in imports_of(source, module, known):
-        if imported.split(".")[0] == "geraft":
-            target = imported.removeprefix("geraft").removeprefix(".")
-            allowed = MAY_IMPORT[rule] | (set() if rule == "core" else {"common.time_limits", "common.urls"})
-            if "*" not in allowed and not any(target == one or target.startswith(one + ".") for one in allowed):
-                wrong.append(f"{module} must not import {imported}")
-        elif rule == "core":
-            top = imported.split(".")[0]
-            if top in CORE_MUST_NOT_KNOW or (top == "random" and not typing_only):
-                wrong.append(f"{module} must not import {imported}: the core is pure")
+        top = imported.split(".")[0]
+        if top == "geraft" and not may_import(module, imported):
+            wrong.append(f"{module} must not import {imported}")
+        elif room_of(module) == "core" and (top in CORE_MUST_NOT_KNOW or (top == "random" and not typing_only)):
+            wrong.append(f"{module} must not import {imported}: the core is pure")
     return wrong
 
 
@@ -654,6 +230,11 @@ def test_cycle_is_detected() -> None:
         ("geraft.runtime.loop.node_loop", "import geraft.node.raft_node"),
         ("geraft.kv.app", "from geraft import RaftNode"),
         ("geraft.client", "from geraft.cli import main"),
+        ("geraft.runtime.applying.applier", "from geraft.pages.app import DatabasesApp"),
+        ("geraft.node.raft_node", "from geraft.objects import ReplicatedObject"),
+        ("geraft.pages.leases.write_queue", "from geraft.core.raft import Raft"),
+        ("geraft.pages.file_care", "from geraft.runtime.applying.applier import Applier"),
+        ("geraft.db.link", "from geraft.doctor import faults"),
         ("geraft.unheard_of", "import os"),
     ],
 )
@@ -757,10 +338,6 @@ def test_no_two_modules_of_tests_share_a_name() -> None:
 
 def test_no_packages_import_each_other() -> None:
     """Neither directly nor through others, so each package can be read and changed without those that use it."""
-
-    def room_of(module: str) -> str:
-        return module.removeprefix("geraft.").split(".")[0]
-
     rooms: dict[str, set[str]] = {room_of(module): set() for module in modules() if module != "geraft"}
     for module, imported in import_graph().items():
         if module != "geraft":

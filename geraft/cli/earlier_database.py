@@ -21,6 +21,7 @@ from geraft.objects.app import ObjectApp
 from geraft.pages.app import DatabasesApp
 from geraft.pages.commands import MARK
 from geraft.pages.deltas import PAGE_BYTES
+from geraft.pages.extension import DatabasesExtension
 from geraft.pages.snapshots.stream import decode_snapshot
 from geraft.structures import Structures
 
@@ -40,7 +41,7 @@ class _OnlyDatabases(DatabasesApp):
 
     def write_file(self, name: str, descriptor: int) -> int:
         """Write the pages of a database, and return their size; 0 if there is no such database."""
-        head = self._state_of(name).head
+        head = self.state_of(name).head
         if not head.version or head.is_dropped:
             return 0
         with progress_bar("writing", head.page_count) as show:
@@ -54,10 +55,10 @@ class _OnlyDatabases(DatabasesApp):
 
 def export_moment(moment: Moment, name: str, target: str) -> int:
     """Write the file atomically, and return its size. The temporary directory needs room for all databases."""
-    app = _OnlyDatabases(ObjectApp(Structures), None)
+    app = _OnlyDatabases(ObjectApp(Structures), None, DatabasesExtension)
     with tempfile.TemporaryDirectory(prefix="geraft-export-") as directory, ExitStack() as stack:
         app.keep_beside(os.path.join(directory, "snapshots"))
-        stack.callback(app._geraft_close_files)
+        stack.callback(app.close_files)
         app.load(moment)
         if moment.log is not None:
             apply_log(app, moment.log, moment.begin, moment.last_entry.index)

@@ -196,10 +196,11 @@ def _state_of(made: RaftApp | SimpleRaftApp, app: RaftApp, index: int) -> Iterab
     app: the RaftApp that wraps that object.
     """
     from geraft.app import DiskRaftApp
-    from geraft.replicated.app_extras import extras_of
+    from geraft.pages.app import DatabasesApp
     from geraft.simple import SimpleRaftApp
 
-    if isinstance(made, SimpleRaftApp) and not extras_of(app).database_statuses():
+    has_databases = isinstance(app, DatabasesApp) and app.database_statuses()
+    if isinstance(made, SimpleRaftApp) and not has_databases:
         return [made.snapshot()]
     if isinstance(app, DiskRaftApp):
         app.commit({}, index)

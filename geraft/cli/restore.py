@@ -299,7 +299,6 @@ def _fill(
     from geraft.core.membership import initial_configuration, restored_cluster_id
     from geraft.objects.factory import open_empty
     from geraft.pages.snapshots.stream import MAGIC as DATABASES_MAGIC
-    from geraft.replicated.app_extras import extras_of
     from geraft.replicated.cluster_state import restored_cluster_state
     from geraft.replicated.encoding import time_in_session_table
     from geraft.storage.base import Identity, new_store_id
@@ -308,7 +307,7 @@ def _fill(
     assert kept is not None, "a restore begins with a backup or a later snapshot"
     origin = f"{moment.cluster_id} at {kept.index}"
     app, store = make_app_and_storage(storage, directory, "full", factory)
-    if extras_of(app).databases is None and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
+    if not hasattr(app, "databases_directory") and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
         raise Failed(
             "the backup has databases: name the class of its cluster, as in --app geraft.structures:Structures"
         )

@@ -523,7 +523,7 @@ def _directory_of(node: OpenedNode | RaftNode) -> str:
     """Return the directory of the node's page stores. Raises ConfigError."""
     if isinstance(node, OpenedNode):
         return databases_path(node._storage.snapshots_path)
-    databases = node._runtime.parts.extras.databases
-    if databases is None:
+    directory: str | None = getattr(node._runtime.parts.app, "databases_directory", None)
+    if directory is None:
         raise ConfigError("databases need the app Structures, and this node runs another app")
-    return databases.databases_directory
+    return directory

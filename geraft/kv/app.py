@@ -16,13 +16,13 @@ from geraft.common.logs import Logger
 from geraft.kv.key_index import KeyIndex
 from geraft.kv.snapshots import FrozenValues, decode_pairs
 from geraft.pb import kv_pb2 as pb
-from geraft.replicated.app_extras import AppExtras, OffersExtras
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
 from geraft.replicated.space_needs import ADDS, REMOVES, SpaceNeed
 from geraft.replicated.state_hash import IncrementalStateHash, encode_hash
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
+from geraft.runtime.extension import ExtendsNode, NodeExtension
 from geraft.simple import SimpleRaftApp
 from geraft.watches.changes import KeyChanges, WatchPosition
 
@@ -65,7 +65,15 @@ def _new_lock() -> Any:
     return (patches.get_original("_thread", "allocate_lock") if patches else _thread.allocate_lock)()
 
 
-class KeyValueApp(SimpleRaftApp, OffersExtras):
+class _KeyValueExtension(NodeExtension):
+    def space_need(self, command: bytes) -> SpaceNeed:
+        try:
+            return REMOVES if _parse(command).HasField("delete") else ADDS
+        except DecodeError:
+            return ADDS
+
+
+class KeyValueApp(SimpleRaftApp, ExtendsNode):
     """The state machine of the key-value store. Keys are text, values bytes; geraft.kv.commands encodes commands and
     queries.
 
@@ -111,14 +119,8 @@ class KeyValueApp(SimpleRaftApp, OffersExtras):
         self._writes = 0
         return reply, MakeSnapshot.COPY
 
-    def _geraft_extras(self) -> AppExtras:
-        return AppExtras(space_need=self._space_need)
-
-    def _space_need(self, command: bytes) -> SpaceNeed:
-        try:
-            return REMOVES if _parse(command).HasField("delete") else ADDS
-        except DecodeError:
-            return ADDS
+    def _geraft_extension(self, outer: object) -> NodeExtension:
+        return _KeyValueExtension()
 
     def _write(self, request: bytes) -> bytes:
         try:

@@ -20,6 +20,7 @@ abilities       the methods and types that a process supports, for ranking the p
 command_future  CommandFuture: the pending result of an asynchronous command
 batch_sender    BatchSender: sends asynchronous commands in batches
 app             ObjectApp: runs the object as the state machine of a node
+extension       ObjectExtension: the hooks by which the node serves the object
 state_machine/  the parts of ObjectApp: dispatch, undo, snapshots and hashes
 user_code       UserCode: the user's methods, and whether a snapshot would keep what they did
 outer_state     OuterState: finds class attributes and global variables that commands change

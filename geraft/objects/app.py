@@ -17,7 +17,8 @@ from geraft.errors import Refused
 from geraft.objects.calls import FAILED, pack_failure
 from geraft.objects.carried_variables import Rows, insert_rows, split_rows
 from geraft.objects.context import Context
-from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
+from geraft.objects.extension import ObjectExtension
+from geraft.objects.omitted import OmittedEntries, add_omit_hint
 from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.state_digests import StateDigests
@@ -31,16 +32,16 @@ from geraft.objects.state_machine.undo_log import UndoLog
 from geraft.objects.state_machine.user_class import UserClassChecks
 from geraft.objects.user_code import UserCode
 from geraft.objects.values import ClassMismatch, Malformed
-from geraft.replicated.app_extras import AppExtras, OffersExtras
 from geraft.replicated.pending_entries import PendingEntries, passed_entries
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
+from geraft.runtime.extension import ExtendsNode
 from geraft.simple import SimpleRaftApp
 
 log = Logger(__name__)
 
 
-class ObjectApp(SimpleRaftApp, OffersExtras):
+class ObjectApp(SimpleRaftApp, ExtendsNode):
     """Runs a replicated object on a node that you create yourself: RaftNode(to_raft_app(ObjectApp(Bank)), ...).
 
     geraft.open does this for you.
@@ -72,7 +73,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         self._check = ReplayCheck(live.name, self._digests)
         self._undo = UndoLog(live, self._dispatcher, self._check)
         self._copier = StateCopier(live, self._undo, has_user_code=bool(self._user_code))
-        self._user_class = UserClassChecks(
+        self.user_class = UserClassChecks(
             live=live,
             user_code=self._user_code,
             last=self._last,
@@ -83,23 +84,15 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             has_own_hash=self._own_hash.is_defined,
             take_missing_method=self._dispatcher.take_missing_method,
         )
-        self._user_class.begin_state()
+        self.user_class.begin_state()
 
     @property
     def context(self) -> Context:
         """Log time and feature level of the last applied entry."""
         return self._live.context
 
-    def _geraft_extras(self) -> AppExtras:
-        return AppExtras(
-            way_out=self._way_out,
-            prepare_snapshot=self._prepare_snapshot,
-            user_class=self._user_class,
-            make_adapter=self.kind._geraft_make_adapter,
-        )
-
-    def _way_out(self, index: int) -> str:
-        return omit_instructions(index, self._last.begun_request) if index == self._last.begun_index else ""
+    def _geraft_extension(self, outer: object) -> ObjectExtension:
+        return ObjectExtension(self.user_class)
 
     # Steps
 
@@ -257,7 +250,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
                 self._carried.place()
             return self._dispatcher.run_query(request)
 
-    def _geraft_read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
+    def read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
         """Answer like process_read; None if a pending entry may change the answer.
 
         The lock is not taken if one of the entries runs a user's code, which may hang.
@@ -319,10 +312,6 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             return self._carried.encode(self._live.state)
         return self._user_code.encode_variables(self._live.state)
 
-    def _prepare_snapshot(self) -> bool:
-        with self._live.lock:
-            return self._live.is_half_changed or self._copier.prepare_snapshot()
-
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
         self._unknown_commands.check_snapshot(knows_any=self._live.has_log_data)
         with self._live.lock:
@@ -351,7 +340,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             self._live.has_log_data = snapshot is not None
             self._undo.reset(snapshot)
             self._copier.reset(snapshot)
-            self._user_class.begin_state()
+            self.user_class.begin_state()
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
         raise NotImplementedError(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from geraft.app import DiskRaftApp, RaftApp, handle_class
 from geraft.errors import ConfigError
 from geraft.objects.replicated import ReplicatedObject, make_stand_in
-from geraft.replicated.app_extras import extras_of
+from geraft.runtime.extension import extension_of
 
 if TYPE_CHECKING:
     from geraft.node.opened_node import OpenedNode
@@ -33,11 +33,8 @@ def open_empty(app: RaftApp) -> Callable[[], None]:
 
     Raises ConfigError if the app's files hold the state of a node, which would be lost.
     """
-    databases = extras_of(app).databases
-    if databases is not None:
-        return databases._geraft_close_files
     if not isinstance(app, DiskRaftApp):
-        return lambda: None
+        return extension_of(app).on_stop
     if app.open():
         app.close()
         raise ConfigError(

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple
 
+import geraft.common.same_release  # noqa: F401
 from geraft.app import LogTime, MakeSnapshot
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt, StorageError
@@ -44,18 +44,16 @@ from geraft.pages.snapshots.stream import MAGIC, decode_snapshot, encode_pages, 
 from geraft.pages.space_use import SpaceUse
 from geraft.pages.state import DatabaseState, Head, Writer
 from geraft.pages.upkeep import FileUpkeep
-from geraft.replicated.app_databases import FileNeeds
-from geraft.replicated.app_extras import AppExtras, extras_of
 from geraft.replicated.pending_entries import PendingEntries
 from geraft.replicated.query_time import last_entry_age
 from geraft.replicated.space_needs import UpkeepRoom
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
 from geraft.watches.notifications import notify
 
 if TYPE_CHECKING:
     from geraft.objects.app import ObjectApp
-    from geraft.runtime.loop.lease_handler import LeaseHandler
     from geraft.storage.base import StoredState
 
 DATABASES_MAX = 100
@@ -73,8 +71,18 @@ REFERRING_VOTERS_MIN = 3
 """A cluster with fewer voters keeps full snapshots, as they are its second copy of the pages."""
 
 
+class FileNeeds(NamedTuple):
+    """The work that the files need from their node.
+
+    verify: a function that reads some pages and marks damage, for a background thread; None if none is due.
+    """
+
+    wants_snapshot: bool
+    verify: Callable[[], None] | None
+
+
 class DatabasesApp(TimedAppAdapter):
-    """Applies the commands of databases, and passes all others to the structures. to_raft_app creates it.
+    """Applies the commands of databases, and passes all others to the structures.
 
     The effect of a command depends only on the replicated state, never on the content of pages. A command changes the
     page store first and the replicated state second, so a disk error leaves the state unchanged, and the entry can be
@@ -88,20 +96,29 @@ class DatabasesApp(TimedAppAdapter):
     After a restart, the structures are restored from a snapshot, but the page stores are usually ahead of that
     snapshot. The node applies the log again, and skips the pages of commits that a page store already has. It makes no
     snapshot and no state hash until it has caught up with the page stores.
+
+    Use it on the applier's thread, unless a method states otherwise.
+
+    extend: a function that creates the extension for a node from this app and the app that the node runs.
     """
 
     app: ObjectApp
 
-    def __init__(self, app: ObjectApp, repository: SnapshotRepository | None) -> None:
+    def __init__(
+        self,
+        app: ObjectApp,
+        repository: SnapshotRepository | None,
+        extend: Callable[[DatabasesApp, object], NodeExtension],
+    ) -> None:
         super().__init__(app, repository)
+        self._extend = extend
         self._hash_structures = self.state_hash
         self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set the app's state_hash
-        self._prepare_structures = extras_of(app).prepare_snapshot
         self._use_directory("")
         self._read_entry: ReadEntry | None = None
         self._writes_behind: Callable[[], bool] = bool
         self._count_voters: Callable[[], int] | None = None
-        self._space_use = SpaceUse(self._state_of)
+        self.space_use = SpaceUse(self.state_of)
         self._wall_clock: Callable[[], float] = float
         self._last_applied: tuple[LogTime | None, float] = None, 0.0
         """The log time of the last entry, and the node's wall clock when it applied that entry."""
@@ -114,6 +131,9 @@ class DatabasesApp(TimedAppAdapter):
         lock.
         """
 
+    def _geraft_extension(self, outer: object) -> NodeExtension:
+        return self._extend(self, outer)
+
     # The files
 
     def keep_beside(self, path: str) -> None:
@@ -121,24 +141,33 @@ class DatabasesApp(TimedAppAdapter):
         self._use_directory(path and databases_path(path))
 
     def _use_directory(self, path: str) -> None:
-        self._snapshots = KeptSnapshots(lambda: self.repository, lambda: self._files.path)
-        self._files: PageStores = PageStores(path, self._snapshots.needed_paths)
-        self._upkeep = FileUpkeep(self._files, self._snapshots, self._beside)
+        self.kept_snapshots = KeptSnapshots(lambda: self.repository, lambda: self._files.path)
+        self._files: PageStores = PageStores(path, self.kept_snapshots.needed_paths)
+        self._upkeep = FileUpkeep(self._files, self.kept_snapshots, self._beside)
 
     @property
     def databases_directory(self) -> str:
         """The directory of the page stores. Any thread."""
         return self._files.path
 
-    def _geraft_open_files(self, read_entry: ReadEntry) -> None:
+    def open_files(self, read_entry: ReadEntry) -> None:
+        """Open the files before the first install_snapshot(), which may reuse those that belong to this log.
+
+        read_entry: a function that returns the command of the log entry at an index; b"" if the log has no such entry.
+        """
         self._read_entry = read_entry
         self._files.check_access()  # an error in install_snapshot would count as damage of the snapshot
-        self._snapshots.load(self._files.find_files())
+        self.kept_snapshots.load(self._files.find_files())
 
-    def _geraft_snapshots_to_skip(
+    def snapshots_to_skip(
         self, state: StoredState, read_log: ReadLog, *, reads_all: bool
     ) -> Mapping[int, StorageError]:
-        if not self._snapshots.has_reference:
+        """Return the errors of the newest snapshots by index, if they are damaged, and an earlier state and the log
+        can replace them. Changes no file.
+
+        reads_all: whether to read all pages of a snapshot whose files show no sign of damage.
+        """
+        if not self.kept_snapshots.has_reference:
             return {}
         search = StartingPointSearch(self.repository, self._files.path, state, read_log)
         try:
@@ -146,30 +175,44 @@ class DatabasesApp(TimedAppAdapter):
         except StorageError:
             return {}  # the newest snapshot still has the structures, and the pages that are whole
 
-    def _geraft_close_files(self) -> None:
+    def close_files(self) -> None:
         self._files.close()
 
-    def _geraft_write_behind(self, is_allowed: Callable[[], bool]) -> Callable[[], bool]:
+    def abandon_files(self) -> None:
+        """Delete no further file. Any thread."""
+        self._files.may_delete = False
+
+    def has_files(self) -> bool:
+        """Return whether there are files to look after. Any thread."""
+        return bool(self._databases) or self._files.has_data_files
+
+    def allow_write_behind(self, is_allowed: Callable[[], bool]) -> None:
+        """Postpone writes to the files until write_behind().
+
+        is_allowed: a function that returns False on a single node, where stale reads see each answered write.
+        """
         self._writes_behind = is_allowed
-        return self._files.write_behind
 
-    def _geraft_allow_references(self, of_node: object, count_voters: Callable[[], int]) -> None:
-        if of_node is self:
-            self._count_voters = count_voters
+    def write_behind(self) -> bool:
+        """Make the postponed writes. Return whether there is further work, such as freeing space. May be repeated."""
+        return self._files.write_behind()
 
-    def _geraft_look_after_files(self, *, reserve_bytes: int, log_bytes: float) -> FileNeeds:
+    def allow_references(self, count_voters: Callable[[], int]) -> None:
+        """Let snapshots refer to the files while the cluster is large enough."""
+        self._count_voters = count_voters
+
+    def look_after_files(self, *, reserve_bytes: int, log_bytes: float) -> FileNeeds:
+        """Look for damage, and free space. Raises PagesDamaged and StorageFailed.
+
+        reserve_bytes: Config.disk_reserve_bytes.
+        log_bytes: the size of the log after the older of the kept snapshots.
+        """
         wait_for_disk(partial(self._upkeep.plan, may_refer=self._may_refer(), reserve_bytes=reserve_bytes))
         wait_for_disk(self._upkeep.tidy)
         return FileNeeds(self._upkeep.wants_snapshot(log_bytes), self._upkeep.next_verification())
 
-    def _geraft_upkeep_room(self) -> UpkeepRoom:
+    def upkeep_room(self) -> UpkeepRoom:
         return self._upkeep.room()
-
-    def _geraft_has_files(self) -> bool:
-        return bool(self._databases) or self._files.has_data_files
-
-    def _geraft_abandon_files(self) -> None:
-        self._files.may_delete = False
 
     def _is_ahead(self, name: str) -> bool:
         """Return whether the page store is ahead of the replicated state, as it is while a restarted node replays its
@@ -178,7 +221,7 @@ class DatabasesApp(TimedAppAdapter):
         store = self._files.stores.get(name)
         return store is not None and store.head.version > self._databases.get(name, DatabaseState()).head.version
 
-    def _is_any_ahead(self) -> bool:
+    def is_any_ahead(self) -> bool:
         return any(map(self._is_ahead, self._files.stores))
 
     # Commands and the query
@@ -193,7 +236,7 @@ class DatabasesApp(TimedAppAdapter):
             raise Refused(f"this is no command of a database: {error}") from None
         is_accepted = bool(apply())
         reply = self._reply(decoded, is_accepted=is_accepted)
-        if not self._has_shrunk or self._is_any_ahead():
+        if not self._has_shrunk or self.is_any_ahead():
             return reply, MakeSnapshot.NONE
         self._has_shrunk = False
         self._freeing_times = [self.app.context.elapsed_seconds + seconds for seconds in FREEING_SECONDS]
@@ -209,14 +252,14 @@ class DatabasesApp(TimedAppAdapter):
         if kind is Kind.RELEASE and len(request) == at:
             return partial(self._remove_writers, name, [token])
         if kind is Kind.RELEASE and len(request) - at == TOKEN_BYTES and self.app.context.feature_level >= QUEUE_LEVEL:
-            return lambda: self._state_of(name).head.token == request[at:]
+            return lambda: self.state_of(name).head.token == request[at:]
         if kind is Kind.STAGE and len(request) > at:
-            self._space_use.note_pages(name, request, at)
+            self.space_use.note_pages(name, request, at)
             return partial(self._stage, name, token, decode_deltas(request, at))
         if kind is Kind.COMMIT:
             commit = decode_commit(request)
             deltas = decode_pages(commit)
-            self._space_use.note_pages(name, request, commit.deltas_at)
+            self.space_use.note_pages(name, request, commit.deltas_at)
             head = Head(commit.base_version + 1, token, entry_index, commit.page_count)
             return partial(self._commit, name, head, commit.base_token, deltas, commit.staged_count)
         raise ValueError("its body does not fit its kind")
@@ -233,11 +276,12 @@ class DatabasesApp(TimedAppAdapter):
         except ValueError as error:
             raise ReadFailed(f"this is not a query of a database: {error}") from None
 
-    def _geraft_read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
+    def read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
+        """Answer like process_read, and on the same threads; None if a pending entry may change the answer."""
         if not request.startswith(MARK):
             token = last_entry_age.set(self._last_entry_age())
             try:
-                return self.app._geraft_read_past(request, pending.decoded(_without_databases))
+                return self.app.read_past(request, pending.decoded(_without_databases))
             finally:
                 last_entry_age.reset(token)
         try:
@@ -255,36 +299,17 @@ class DatabasesApp(TimedAppAdapter):
 
     def _reply(self, request: Request, *, is_accepted: bool) -> bytes:
         context = self.app.context
-        database = self._state_of(request.name)
+        database = self.state_of(request.name)
         place = database.place_of(request.token)
         head = database.head  # after the place: a new holder must see the commit of the last one
         level, generation = context.feature_level, context.generation
         return Reply(level, generation, head.version, head.entry_index, place, is_accepted).encode()
 
-    def _state_of(self, name: str) -> DatabaseState:
+    def state_of(self, name: str) -> DatabaseState:
         """Return the state of a database, which is empty if there is no such database. Any thread."""
         return self._databases.get(name) or DatabaseState()
 
-    def _geraft_may_change_databases(self, command: bytes) -> bool:
-        return command.find(MARK, 0, MARK_END_MAX) >= 0
-
-    def _geraft_write_leases(self, *node: Any) -> LeaseHandler:
-        """Return the handler for the write leases of a node. node: the further arguments of WriteLeases."""
-        from geraft.pages.leases.write_leases import WriteLeases  # here, as only the process of a node needs it
-
-        return WriteLeases(self._state_of, *node)
-
-    def _geraft_extras(self) -> AppExtras:
-        return replace(
-            super()._geraft_extras(),
-            space_need=self._space_use.need_of,
-            measure_snapshot=lambda index: self._snapshots.measure(index),
-            shared_bytes=lambda index: self._snapshots.shared_bytes(index),
-            prepare_snapshot=self._prepare_snapshot,
-            databases=self,
-        )
-
-    def _geraft_databases(self) -> list[DatabaseStatus]:
+    def database_statuses(self) -> list[DatabaseStatus]:
         """Return the status of each database, by name. Any thread."""
         found = []
         for name, database in sorted(self._databases.copy().items()):
@@ -303,7 +328,7 @@ class DatabasesApp(TimedAppAdapter):
     # The write lease
 
     def _acquire(self, name: str, token: bytes, description: bytes) -> None:
-        database = self._state_of(name)
+        database = self.state_of(name)
         if name not in self._databases and self._count_databases() >= DATABASES_MAX:
             raise Refused(f"a cluster may have {DATABASES_MAX} databases, so {name!r} was not created")
         if token not in database.writers and len(database.writers) >= WRITERS_MAX:
@@ -354,7 +379,8 @@ class DatabasesApp(TimedAppAdapter):
         if applied_at := self._wall_clock():  # 0 until the node has set its clock
             self._last_applied = time, applied_at
 
-    def _geraft_use_wall_clock(self, wall_clock: Callable[[], float]) -> None:
+    def use_wall_clock(self, wall_clock: Callable[[], float]) -> None:
+        """Set the node's wall clock, by which queries leave out the expired items of caches."""
         self._wall_clock = wall_clock
 
     def next_deadline(self) -> float | None:
@@ -415,7 +441,7 @@ class DatabasesApp(TimedAppAdapter):
         """
         if not self._databases:
             return self._hash_structures(entry_index, anew)
-        if self._is_any_ahead() or self._files.lost:
+        if self.is_any_ahead() or self._files.lost:
             return None
         self._files.write_postponed()
         state = encode_state(self._databases)
@@ -441,9 +467,6 @@ class DatabasesApp(TimedAppAdapter):
         self._files.write_postponed()
         return {name: store.version() for name, store in self._files.stores.items()}
 
-    def _prepare_snapshot(self) -> bool:
-        return not self._is_any_ahead() and self._prepare_structures()
-
     def _may_refer(self) -> bool:
         """Return whether a snapshot may refer to the data files. A repository in another place than the default one
         may be meant to outlive them."""
@@ -453,67 +476,75 @@ class DatabasesApp(TimedAppAdapter):
         return self._count_voters() >= REFERRING_VOTERS_MIN or not self._upkeep.can_leave_references()
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
-        if self._is_any_ahead() and self._databases:
+        if self.is_any_ahead() and self._databases:
             raise SnapshotFailed("the node is still replaying the commits of its databases after its start")
         if not self._databases:
             make_chunks = self.begin_chunks(snapshot_index)
-            return lambda: self._snapshots.save_full(snapshot_index, self._snapshots.count_own(make_chunks()))
+            return lambda: self.kept_snapshots.save_full(snapshot_index, self.kept_snapshots.count_own(make_chunks()))
         self._files.check_none_is_lost()
         state = encode_state(self._databases)
         versions = self._versions()
         make_structures = self.begin_chunks(snapshot_index)
         if self._may_refer():
             self._files.check_for_damage()
-            pending = self._snapshots.begin_reference(versions)
-            return lambda: self._snapshots.save_reference(
-                snapshot_index, pending, self._snapshots.measure_pages(pending), encode_start(state, make_structures())
+            pending = self.kept_snapshots.begin_reference(versions)
+            return lambda: self.kept_snapshots.save_reference(
+                snapshot_index,
+                pending,
+                self.kept_snapshots.measure_pages(pending),
+                encode_start(state, make_structures()),
             )
         self._upkeep.note_full_snapshot()
-        return lambda: self._snapshots.save_full(
+        return lambda: self.kept_snapshots.save_full(
             snapshot_index,
-            chain(self._snapshots.count_own(encode_start(state, make_structures())), encode_pages(versions)),
+            chain(self.kept_snapshots.count_own(encode_start(state, make_structures())), encode_pages(versions)),
         )
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
         """Store a full snapshot. If possible, its pages go straight into new data files, which spares a copy."""
         start, chunks = peek(chunks, len(MAGIC))
         if not (start.startswith(MAGIC) and self._may_refer()):
-            self._snapshots.save_full(snapshot_index, chunks)
+            self.kept_snapshots.save_full(snapshot_index, chunks)
             return
         received = MeasuredChunks(chunks)
         snapshot = decode_snapshot(received)
         self._files.check_room(snapshot)
-        pending = self._snapshots.begin_reference(self._files.build(snapshot, {}))
+        pending = self.kept_snapshots.begin_reference(self._files.build(snapshot, {}))
         pages = PageMeasures().measure(pending.versions)
         state = encode_state(snapshot.databases)
         if Measure.of(encode_start(state, snapshot.pieces)).join(pages) != received.measure:
             raise StorageCorrupt(f"snapshot {snapshot_index} is not in the form that a node writes")
-        self._snapshots.save_reference(snapshot_index, pending, pages, encode_start(state, snapshot.pieces))
+        self.kept_snapshots.save_reference(snapshot_index, pending, pages, encode_start(state, snapshot.pieces))
 
     def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
         return as_full_snapshot(super().open_snapshot(snapshot_index), lambda: self._files.path)
 
     def delete_snapshot(self, snapshot_index: int) -> None:
         super().delete_snapshot(snapshot_index)
-        self._snapshots.forget(snapshot_index)
+        self.kept_snapshots.forget(snapshot_index)
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
         reference, chunks = split_reference(() if snapshot_index is None else super().open_snapshot(snapshot_index))
         snapshot = decode_snapshot(chunks)
-        self._snapshots.own_bytes = sum(map(len, snapshot.pieces))
+        self.kept_snapshots.own_bytes = sum(map(len, snapshot.pieces))
         if snapshot_index is None:
             super().install_snapshot(None)
         else:  # first, as the structures reject the snapshot of another class before a file is changed
             self.app.restore(snapshot.take_structures())
-        self._snapshots.load(self._files.find_files())
+        self.kept_snapshots.load(self._files.find_files())
         if snapshot_index is not None:
-            self._snapshots.note(snapshot_index, reference)
+            self.kept_snapshots.note(snapshot_index, reference)
         self._files.install(
             snapshot, {} if reference is None else reference.roots, snapshot_index or 0, self._read_entry
         )
         self._read_entry = None
         self._databases = snapshot.databases
         wait_for_disk(self._upkeep.plan)  # the replay of the log cleans before the first regular turn
+
+
+def may_change_databases(command: bytes) -> bool:
+    """Return False if the command of a log entry, of any kind, certainly changes no database."""
+    return command.find(MARK, 0, MARK_END_MAX) >= 0
 
 
 def _names_of_databases(pending: PendingEntries) -> set[str]:

@@ -23,14 +23,13 @@ from geraft.pages.commands import COMMIT_HEAD, Kind, encode_request
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files.building import build_version
 from geraft.pages.files.names import MARKER_SUFFIX, FileKind, FoundFile, find_files, root_path, store_prefix
-from geraft.pages.files.open_files import OpenFiles, damage_error, storage_errors
+from geraft.pages.files.open_files import OpenFiles, PagesDamaged, damage_error, storage_errors
 from geraft.pages.files.recovery import open_if_whole, open_synced
 from geraft.pages.files.roots import EMPTY_ROOT, Root, RootFile, RootRecord, new_lineage, read_root_file
 from geraft.pages.files.store import PageStore
 from geraft.pages.files.version import Version
 from geraft.pages.snapshots.stream import DecodedSnapshot
 from geraft.pages.state import DatabaseState, Head
-from geraft.replicated.app_databases import PagesDamaged
 from geraft.threads.native import native_lock
 
 log = Logger(__name__)

@@ -14,12 +14,12 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt, StorageError
 from geraft.pages.directory import record_of_history
 from geraft.pages.files.names import store_prefix
+from geraft.pages.files.open_files import PagesDamaged
 from geraft.pages.files.recovery import open_verified
 from geraft.pages.files.roots import Root
 from geraft.pages.snapshots.checksums import Measure
 from geraft.pages.snapshots.references import split_reference
 from geraft.pages.snapshots.stream import decode_snapshot
-from geraft.replicated.app_databases import PagesDamaged
 from geraft.storage.base import StoredState
 from geraft.storage.snapshot_repositories import SnapshotRepository
 

@@ -13,7 +13,5 @@ background_work.py   pauses and time budgets for side work, so that writes are n
 costly_commands.py   commands that the leader applies first, because they may exhaust the nodes
 unknown_commands.py  handling of commands that the app does not know
 space_needs.py       how much free disk space a command needs
-app_extras.py        what an app may offer beyond RaftApp, with defaults
-app_databases.py     the interface of an app that has databases
 user_class.py        the interface of an app whose class a user may edit
 """

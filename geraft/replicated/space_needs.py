@@ -1,6 +1,6 @@
 """SpaceNeed: how much free disk space a command needs, so that a leader may append it (runtime/disk_reserve.py).
 
-An app describes its commands in AppExtras.space_need. The result never changes what an entry does.
+An app describes its commands in NodeExtension.space_need. The result never changes what an entry does.
 
 The function runs on the leader's hub, so it must not decode the whole command. A leader that sends no heartbeats
 meanwhile loses its term, and the caller repeats the command at the next leader, with the same result.
@@ -25,9 +25,9 @@ class SpaceNeed(NamedTuple):
 
 
 class UpkeepRoom(NamedTuple):
-    """The free space that the databases of a node need beyond the reserve (pages/room.py).
+    """The free space that an app's own files need beyond the reserve.
 
-    working_bytes: the room without which the node can free no space. Each change of a database must leave it.
+    working_bytes: the room without which the node can free no space. Each change of the files must leave it.
     planned_bytes: the room with which the present data can be changed for ever. Each growth must leave it. It includes
     the working room.
     snapshot_bytes: the part of the working room that snapshots need. Changes of other data must leave it.

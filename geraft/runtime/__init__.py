@@ -5,11 +5,12 @@ durable, the applier passes them to the app and answers their callers.
 
 node_runtime    starts a node: store, app, transport, threads
 services        the interface through which the transport reaches a node
+extension       the interface by which an application extends a node
+node_view       what an extension may use of its node
 log_io          writes and syncs the log; reads it for slow peers
 clock_anchor    lets a sole voter count the time during which its node did not run
 disk_reserve    measures free disk space; refuses writes that would use the reserve
 space_reclaimer replaces the snapshots on a low disk, so that deleted data frees its space
-file_care       repairs the files of databases, verifies cold pages, and starts snapshots that free their space
 key_authorizer  enforces the access rules for keys on writes, reads and feeds
 startup/        start, stop and settings; founding and joining a cluster
 loop/           the node loop: calls, effects, ticks, feature levels

@@ -16,8 +16,8 @@ from geraft.core.quorum import is_quorum
 from geraft.core.raft import Raft
 from geraft.errors import DiskFull
 from geraft.files import DiskSpace, disk_space
-from geraft.replicated.app_extras import AppExtras
 from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed, UpkeepRoom
+from geraft.runtime.extension import NodeExtension
 from geraft.threads.waiters import fail
 
 log = Logger(__name__)
@@ -26,7 +26,7 @@ MEASURE_SECONDS = 1.0
 MEASURE_BYTES = 128 * 1024
 """The free space is measured once in MEASURE_SECONDS, and whenever the log has grown by this size."""
 MEASURE_BYTES_ON_LOW_DISK = 16 * 1024
-"""The changes of pages take up to 50 times as much space in a page store as in the log."""
+"""A command may take up to 50 times as much space in the app's own files as in the log."""
 COPIES = 2
 """How often a node stores the bytes of a command: in the log, and in its state."""
 SLACK_SHARE = 1 / 16
@@ -77,10 +77,10 @@ class DiskReserve:
     report: the last measurement. Any thread may read it.
     """
 
-    def __init__(self, extras: AppExtras, path: str, wanted_bytes: int, label: str) -> None:
+    def __init__(self, extension: NodeExtension, path: str, wanted_bytes: int, label: str) -> None:
         self._directory = path and os.path.dirname(os.path.abspath(path))
-        self._need_of = extras.space_need
-        self._databases = extras.databases
+        self._need_of = extension.space_need
+        self._extension = extension
         self._label = label
         self.wanted_bytes = wanted_bytes
         self.report = DiskReport()
@@ -129,9 +129,7 @@ class DiskReserve:
         if not default_bytes:
             return DiskReport()
         reserve_bytes = self.wanted_bytes or default_bytes
-        room = UpkeepRoom()
-        if self._databases is not None and reserve_bytes >= default_bytes:
-            room = self._databases._geraft_upkeep_room()
+        room = self._extension.upkeep_room() if reserve_bytes >= default_bytes else UpkeepRoom()
         return DiskReport(free_bytes, reserve_bytes, *room)
 
     def fitting(self, raft: Raft, calls: list[Call]) -> list[Call]:

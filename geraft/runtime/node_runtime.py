@@ -156,6 +156,7 @@ class NodeRuntime:
         hub.call(self._assemble, state, snapshot, timeout_seconds=start.left())
         parts.snapshot_manager.start(self._threads)
         parts.readers.start(self._threads)
+        parts.applier.run(parts.start_extension, start.left(), start.too_long("starting the app"))
         workers = replay_recorded_entries(life, start)
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from geraft.files import DiskSpace
-from geraft.replicated.app_extras import AppExtras
 from geraft.runtime.disk_reserve import EMPTY_ENTRY, DiskReserve
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 
 FREE_SECONDS = 10.0
@@ -28,13 +28,13 @@ class SpaceReclaimer:
         self,
         disk: DiskReserve,
         snapshot_manager: SnapshotManager,
-        extras: AppExtras,
+        extension: NodeExtension,
         propose_nothing: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:
         self._disk = disk
         self._snapshot_manager = snapshot_manager
-        self._extras = extras
+        self._extension = extension
         self._propose_nothing = propose_nothing
         self._clock = clock
         self._tried_at = 0.0
@@ -63,10 +63,10 @@ class SpaceReclaimer:
             self._propose_nothing()  # a node replaces its spare snapshot only at a further entry
 
     def _would_snapshot_free_space(self) -> bool:
-        """Return whether the databases are smaller than the newest snapshot, and the disk has room for a copy."""
+        """Return whether the app's own files are smaller than the newest snapshot, and the disk has room for a copy."""
         newest = self._snapshot_manager.newest
-        page_bytes = sum(database.size_bytes for database in self._extras.database_statuses())
-        if newest is None or page_bytes >= newest.size_bytes:
+        file_bytes = self._extension.file_bytes()
+        if newest is None or file_bytes >= newest.size_bytes:
             return False
         space = DiskSpace(self._disk.report.free_bytes, self._disk.report.reserve_bytes)
-        return space.has_room(max(page_bytes - self._extras.shared_bytes(newest.index), 0))
+        return space.has_room(max(file_bytes - self._extension.shared_bytes(newest.index), 0))

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.names import abridged
 from geraft.security.text_files import text_of
-from geraft.simple import CHUNK_BYTES, SnapshotRepository
+from geraft.storage.snapshot_repositories import CHUNK_BYTES, SnapshotRepository
 
 MAGIC = b"geraft encrypted 1\n"
 KEY_BYTES = 32

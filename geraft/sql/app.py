@@ -24,9 +24,9 @@ from geraft.common.scratch_directory import ScratchDirectory
 from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
-from geraft.replicated.app_extras import AppExtras, OffersExtras
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
 from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
+from geraft.runtime.extension import ExtendsNode, NodeExtension
 from geraft.simple import FileRepository
 from geraft.sql.hashes import hash_sample
 from geraft.sql.light_calls import REFUSED_ANSWER, CostlyCall
@@ -83,7 +83,26 @@ def data_path(snapshots_path: str) -> str:
     return f"{snapshots_path.removesuffix('-snapshots')}-{FILE_NAME}"
 
 
-class DatabaseApp(DiskRaftApp, OffersExtras):
+class _SqlExtension(NodeExtension):
+    def __init__(self, app: DatabaseApp) -> None:
+        self._app = app
+
+    def on_stuck(self, index: int) -> str:
+        return self._app._way_out(index)
+
+    def space_need(self, command: bytes) -> SpaceNeed:
+        try:
+            keywords = peek_keywords(command)
+        except ValueError:
+            return CHANGES
+        if keywords is None or keywords & {"CREATE", "INSERT", "REPLACE"}:
+            return ADDS
+        if keywords <= {"DELETE", "DROP"}:
+            return REMOVES
+        return CHANGES
+
+
+class DatabaseApp(DiskRaftApp, ExtendsNode):
     """One node's copy of a Database, for RaftNode and RaftHost. geraft.open creates it by itself.
 
     node = RaftNode(DatabaseApp(), SqliteStorage("n1/log.db"), ...)
@@ -257,19 +276,8 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
             add_omit_hint(error, entry_index, request)
             raise
 
-    def _geraft_extras(self) -> AppExtras:
-        return AppExtras(space_need=self._space_need, way_out=self._way_out)
-
-    def _space_need(self, command: bytes) -> SpaceNeed:
-        try:
-            keywords = peek_keywords(command)
-        except ValueError:
-            return CHANGES
-        if keywords is None or keywords & {"CREATE", "INSERT", "REPLACE"}:
-            return ADDS
-        if keywords <= {"DELETE", "DROP"}:
-            return REMOVES
-        return CHANGES
+    def _geraft_extension(self, outer: object) -> NodeExtension:
+        return _SqlExtension(self)
 
     def _way_out(self, index: int) -> str:
         begun_index, request = self._newest

@@ -86,9 +86,9 @@ class Structures(
 
     @staticmethod
     def _geraft_make_adapter(app: Any, repository: Any) -> Any:
-        from geraft.pages.app import DatabasesApp  # here, as plain objects and clients do not need it
+        from geraft.pages.extension import with_databases  # here, as plain objects and clients do not need it
 
-        return DatabasesApp(app, repository)
+        return with_databases(app, repository)
 
     @classmethod
     def _geraft_changes_of(cls, calls: Any, times: Any) -> PendingChanges | None:

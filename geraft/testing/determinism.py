@@ -33,7 +33,6 @@ from geraft.errors import ConfigError, Refused, StorageFailed, StorageForeign
 from geraft.objects.calls import describe_call
 from geraft.objects.factory import app_from_factory, open_empty
 from geraft.objects.replicated import ReplicatedObject
-from geraft.replicated.app_extras import extras_of
 from geraft.simple import MemoryRepository, SimpleRaftApp, to_raft_app
 from geraft.testing.fork_server import run_program
 
@@ -424,7 +423,8 @@ class _Replica:
 
     def copy(self, entry: int) -> list[bytes] | None:
         """Return a snapshot of the present state made by the app itself; None if it made none at this entry."""
-        if self.simple is not None and not extras_of(self.app).database_statuses():
+        has_databases = hasattr(self.app, "database_statuses") and self.app.database_statuses()
+        if self.simple is not None and not has_databases:
             self._repository.save(entry, [self.simple.snapshot()])
         elif (store := self.begin_copy(entry)) is not None:
             store()

@@ -196,7 +196,7 @@ def _count_work(worker: WorkerThread) -> tuple[WorkerThread, int]:
     """Return a value that changes whenever the worker takes an item other than a Routine. On the worker's thread."""
     if isinstance(worker, Applier):
         # The applier postpones these writes while a probe is queued. If they need a further step, they queue an item.
-        worker.write_files()
+        worker.do_idle_work()
     return worker, worker.taken_count
 
 

@@ -132,6 +132,25 @@ def test_task_worker_of_0_5_0_starts_a_present_node_and_works_at_its_level(relea
         tasks.close()
 
 
+def test_worker_of_0_5_0_takes_over_the_node_after_the_upgrade(release_050: Path, tmp_path: Path) -> None:
+    """It first imports the write leases when it builds its node."""
+    installed = tmp_path / "installed"
+    installed.symlink_to(release_050)
+    options = {"members": {"n1": free_addresses(1)[0]}, "timeout_seconds": 60}
+    with released_user(environment_of(installed)) as first, released_user(environment_of(installed)) as second:
+        first.open(tmp_path / "n1", {}, **options)
+        second.open(tmp_path / "n1", {}, **options)
+        assert second.execute("CREATE TABLE t (a)") == []
+        installed.unlink()
+        installed.symlink_to(ROOT)
+        first.close()
+        wait_until("the second worker runs the node", lambda: not second.failure(), 60)
+        assert second.execute("INSERT INTO t VALUES (1)") == []
+        assert second.execute("SELECT * FROM t") == [(1,)]
+        assert second.status("release") == "0.5.0"
+        second.close()
+
+
 def test_present_site_opens_its_node_while_no_files_are_installed(tmp_path: Path) -> None:
     assert run_upgraded(f"{DJANGO}install()\nstore().node.wait_for_leader(60){FIRST_USES}", tmp_path, ROOT, tmp_path)
 

@@ -80,7 +80,7 @@ def tell(connection: Connection, lease: WriteLease, action: pb.LeaseAction.Value
 
 
 def local_writers_of(store: Any) -> local_writers.LocalWriters:
-    return store.node.raft_node._runtime.parts.calls.leases._local
+    return store.node.raft_node._runtime.parts.extension._leases._local
 
 
 def let_unused_spares_expire(store: Any) -> None:
@@ -217,7 +217,7 @@ def test_invalid_request_for_a_lease_is_rejected(store: Any, wrong: dict[str, An
 
 def test_node_without_databases_rejects_a_request_for_a_lease() -> None:
     node = RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id="n1", bootstrap=LONE["members"])
-    with node, pytest.raises(Rejected, match="no databases"):
+    with node, pytest.raises(Rejected, match="grants no leases"):
         call_for_lease(node, b"")
 
 

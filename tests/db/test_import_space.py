@@ -53,6 +53,7 @@ def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disks:
     monkeypatch.setattr(disk_reserve, "disk_space", disks.measure)
     monkeypatch.setattr("geraft.pages.upkeep.disk_space", disks.measure)
     monkeypatch.setattr(disk_reserve, "MEASURE_SECONDS", 0.02)
+    monkeypatch.setattr("geraft.pages.file_care.LOOK_SECONDS", 0.02)
     return disks
 
 

@@ -63,7 +63,7 @@ class DatabaseCalls:
 
     @staticmethod
     def read_state(app: Any) -> dict[str, Any]:
-        state = {**StructureCalls.read_state(app), "status": app._geraft_databases()}
+        state = {**StructureCalls.read_state(app), "status": app.database_statuses()}
         for name in NAMES:
             database, store = app._databases.get(name), app._files.stores.get(name)
             state[f"state of {name}"] = database and database.to_record()

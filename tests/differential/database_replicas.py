@@ -48,12 +48,12 @@ class RestartedReplica(InterruptedReplica):
     def _open(self) -> int:
         super()._open()
         self.app.keep_beside(f"{self._directory}/snapshots")
-        self.app._geraft_allow_references(self.app, lambda: self.voter_count)
-        self.app._geraft_open_files(lambda index: (index <= len(self.log) and self.log[index - 1].command) or b"")
+        self.app.allow_references(lambda: self.voter_count)
+        self.app.open_files(lambda index: (index <= len(self.log) and self.log[index - 1].command) or b"")
         return 0
 
     def _may_be_ahead(self) -> bool:
-        return self.applied < self._highest_index and self.app._is_any_ahead()
+        return self.applied < self._highest_index and self.app.is_any_ahead()
 
     def _check(self, entry: Entry) -> None:
         if entry.check is not Check.STATE or not self._may_be_ahead():
@@ -66,7 +66,7 @@ class RestartedReplica(InterruptedReplica):
             super()._begin_snapshot()
 
     def _release_snapshot(self, index: int) -> None:
-        self.situations["reference" if self.app._snapshots.measure(index) else "full snapshot"] += 1
+        self.situations["reference" if self.app.kept_snapshots.measure(index) else "full snapshot"] += 1
         self._stored = [*(other for other in self._stored if other != index), index]
         while len(self._stored) > 2:
             self.app.delete_snapshot(self._stored.pop(0))

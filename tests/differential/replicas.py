@@ -17,9 +17,9 @@ from greenlet import getcurrent, greenlet
 from differential.entries import Check, Difference, Entry, Machine, contrast, is_failure
 from geraft.app import DiskRaftApp, LogTime
 from geraft.errors import Refused
-from geraft.replicated.app_extras import extras_of
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.costly_commands import CostlyCommand
+from geraft.runtime.extension import extension_of
 
 DIRECTORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """A directory in memory if there is one, as syncs would take most of the time."""
@@ -171,7 +171,8 @@ class Replica:
     def _open(self) -> int:
         """Create the app, and return the number of entries that its disk holds."""
         self.app: Any = self.machine.make_app()
-        extras_of(self.app).use_leader_first(self)
+        if hasattr(self.app, "leader_first"):
+            self.app.leader_first = self
         if not isinstance(self.app, DiskRaftApp):
             return 0
         self.app.keep_beside(os.path.join(self._directory, "snapshots"))
@@ -180,9 +181,7 @@ class Replica:
     def _close(self) -> None:
         if isinstance(self.app, DiskRaftApp):
             self.app.close()
-        databases = extras_of(self.app).databases
-        if databases is not None:
-            databases._geraft_close_files()
+        extension_of(self.app).on_stop()
 
     def _commit(self) -> None:
         if isinstance(self.app, DiskRaftApp):

@@ -31,7 +31,7 @@ def _app_with_a_writer() -> Iterator[Any]:
         app.process_write(encode_request(Kind.ACQUIRE, "a", TOKEN), 1)
         yield app
     finally:
-        app._geraft_close_files()
+        app.close_files()
 
 
 def _hash(app: Any) -> Any:

@@ -13,7 +13,7 @@ from geraft.errors import CommandFailed
 from geraft.objects.app import ObjectApp
 from geraft.objects.carried_variables import split_rows
 from geraft.objects.snapshots import load
-from geraft.replicated.app_extras import extras_of
+from geraft.runtime.extension import extension_of
 from geraft.testing.memory import MemoryCluster
 
 Edit = tuple[str, str]
@@ -40,7 +40,7 @@ class Process:
         self.app: ObjectApp = cluster.app
         self.app.restore(snapshot)
         self.bank = self.kind.over(cluster)
-        self.checks = extras_of(self.app).user_class
+        self.checks = extension_of(self.app).user_class
 
     def close(self, *accounts: str) -> Process:
         self.checks.begin_batch()

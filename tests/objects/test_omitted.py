@@ -17,7 +17,7 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.calls import read_answer, seal_method
 from geraft.objects.omitted import VARIABLE, mark_of
 from geraft.objects.values import pack
-from geraft.replicated.app_extras import extras_of
+from geraft.runtime.extension import extension_of
 from geraft.sql import DatabaseApp, Statement
 from geraft.sql.statements import pack_statements, read_results
 from geraft.testing.cluster import free_addresses, wait_until
@@ -190,6 +190,6 @@ def test_object_gives_advice_only_for_the_command_that_it_has_begun() -> None:
     """The next command may wait for a hanging query before it begins."""
     app = ObjectApp(Heavy)
     app.process_write(call(0), 5)
-    way_out = extras_of(app).way_out
+    way_out = extension_of(app).on_stuck
     assert f"{VARIABLE}={mark_of(5, call(0))}:" in way_out(5)
     assert way_out(6) == ""

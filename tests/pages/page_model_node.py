@@ -25,6 +25,7 @@ from geraft.pages.files.roots import EMPTY_ROOT, Root, RootRecord, read_root_fil
 from geraft.pages.files.store import PageStore
 from geraft.pages.snapshots.references import sizes_by_path, split_reference
 from geraft.pages.snapshots.stream import decode_snapshot
+from geraft.runtime.extension import extension_of
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
 
@@ -100,9 +101,9 @@ class ModelNode:
         self.close()
         self.app = app = to_raft_app(ObjectApp(Structures))
         app.keep_beside(str(self.directory / "snapshots"))
-        app._geraft_allow_references(app, lambda: 3 if self.may_refer else 2)
-        self._write_behind = app._geraft_write_behind(lambda: self.writes_behind)
-        app._geraft_open_files(lambda at: self.history.entries[at].command if at in indexes else b"")
+        app.allow_references(lambda: 3 if self.may_refer else 2)
+        app.allow_write_behind(lambda: self.writes_behind)
+        app.open_files(lambda at: self.history.entries[at].command if at in indexes else b"")
         self.stored = {one: self._paths_of_snapshot(one) for one in app.list_snapshots()}
         self.install(index)
         for name in self.stores:
@@ -114,7 +115,7 @@ class ModelNode:
     def close(self) -> None:
         self.begun.clear()
         if self.app is not None:
-            self.app._geraft_close_files()
+            self.app.close_files()
 
     @property
     def stores(self) -> dict[str, PageStore]:
@@ -135,12 +136,12 @@ class ModelNode:
 
     def write_behind(self) -> bool:
         """Write the postponed commits or do a step of cleaning. Return whether cleaning goes on."""
-        has_work = bool(self._write_behind())
+        has_work = self.app.write_behind()
         assert not any(store.has_unused_files for store in self.stores.values())
         return has_work
 
     def look_after_files(self) -> None:
-        needs = self.app._geraft_look_after_files(reserve_bytes=0, log_bytes=0)
+        needs = self.app.look_after_files(reserve_bytes=0, log_bytes=0)
         self._released.clear()
         if needs.verify is not None:
             needs.verify()
@@ -260,7 +261,7 @@ class ModelNode:
         is_equal = stream == expected  # pytest would take minutes to show the difference
         assert is_equal, f"snapshot {index} has the pages of its entry"
         is_reference = split_reference(self.app.repository.open(index))[0] is not None
-        measure = self.app._geraft_extras().measure_snapshot(index)
+        measure = extension_of(self.app).measure_snapshot(index)
         assert measure == ((len(stream), crc32(stream)) if is_reference else None)
 
     def _read_root(self, name: str) -> RootRecord | None:

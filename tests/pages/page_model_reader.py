@@ -20,8 +20,8 @@ from random import Random
 from geraft.errors import StorageCorrupt
 from geraft.pages.files.names import data_path, store_prefix
 from geraft.pages.files.newest import NewestVersion, newest_version
+from geraft.pages.files.open_files import PagesDamaged
 from geraft.pages.files.version import Version
-from geraft.replicated.app_databases import PagesDamaged
 
 HELD_MAX = 6
 

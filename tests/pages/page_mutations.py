@@ -54,7 +54,7 @@ MUTATIONS = (
     Mutation(
         "any version is confirmed",
         "app.py",
-        "self._state_of(name).head.token == request[at:]",
+        "self.state_of(name).head.token == request[at:]",
         "True",
         ("test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_on",),
     ),
@@ -405,8 +405,8 @@ MUTATIONS = (
     Mutation(
         "files are deleted before the first install",
         "app.py",
-        "self._snapshots.load(self._files.find_files())\n\n",
-        "self._snapshots.load(self._files.find_files())\n        self._files.delete_unused()\n\n",
+        "self.kept_snapshots.load(self._files.find_files())\n\n",
+        "self.kept_snapshots.load(self._files.find_files())\n        self._files.delete_unused()\n\n",
         ("test_rule_34_start_keeps_the_files_of_the_older_reference_and_of_the_newest_root",),
     ),
     Mutation(
@@ -502,8 +502,8 @@ MUTATIONS = (
     ),
     Mutation(
         "a wrapped app makes references",
-        "app.py",
-        "if of_node is self:",
+        "extension.py",
+        "if not self._is_wrapped:",
         "if True:",
         ("test_rule_34_wrapped_app_makes_no_reference",),
     ),

@@ -14,7 +14,7 @@ from geraft.app import LogTime
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import StorageCorrupt
 from geraft.objects.app import ObjectApp
-from geraft.pages.app import DatabasesApp
+from geraft.pages.app import DatabasesApp, FileNeeds
 from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, Reply, encode_request
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.files.names import MARKER_SUFFIX, data_path, store_prefix
@@ -23,7 +23,6 @@ from geraft.pages.files.recovery import open_synced
 from geraft.pages.files.roots import EMPTY_ROOT, RootRecord, read_root_file
 from geraft.pages.files.version import Version
 from geraft.pages.snapshots.references import REFERENCE_MAGIC
-from geraft.replicated.app_databases import FileNeeds
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
 
@@ -113,8 +112,8 @@ class SingleApp:
         self.app = to_raft_app(ObjectApp(Structures))
         assert isinstance(self.app, DatabasesApp)  # imported above, so that the forks of mutations share that work
         self.app.keep_beside(str(self.directory / "snapshots"))
-        self.app._geraft_allow_references(self.app, lambda: self.voter_count)
-        self.app._geraft_open_files(lambda index: b"".join(self.log[index - 1 : index]))
+        self.app.allow_references(lambda: self.voter_count)
+        self.app.open_files(lambda index: b"".join(self.log[index - 1 : index]))
         self.app.install_snapshot(snapshot_index or None)
         self.app.feature_level_raised(self.level)
         for index in range(snapshot_index, len(self.log) if replays else 0):
@@ -122,7 +121,7 @@ class SingleApp:
 
     def close(self) -> None:
         if self.app is not None:
-            self.app._geraft_close_files()
+            self.app.close_files()
 
     def write(self, kind: Kind, writer: str, body: bytes = b"", name: str = NAME) -> Reply:
         self.log.append(encode_request(kind, name, token(writer), body))
@@ -140,7 +139,7 @@ class SingleApp:
 
     def commit_pages(self, pages: Mapping[int, bytes], page_count: int = 0, name: str = NAME) -> None:
         """Commit whole pages on the newest version. page_count: by default, the database grows as the pages need."""
-        head = self.app._state_of(name).head
+        head = self.app.state_of(name).head
         if not head.version:
             self.write(Kind.ACQUIRE, "w", name=name)
         start = COMMIT_HEAD.pack(head.version, head.token, page_count or max([head.page_count, *pages]), 0)
@@ -148,7 +147,7 @@ class SingleApp:
 
     def look_after_files(self, *, reserve_bytes: int = 0, log_bytes: int = 0) -> FileNeeds:
         """Do what a node does once a second."""
-        return self.app._geraft_look_after_files(reserve_bytes=reserve_bytes, log_bytes=log_bytes)
+        return self.app.look_after_files(reserve_bytes=reserve_bytes, log_bytes=log_bytes)
 
     def pass_time(self, elapsed_seconds: float) -> None:
         self.app.time_passed(LogTime(elapsed_seconds, elapsed_seconds), len(self.log))

@@ -36,8 +36,8 @@ from geraft.pages.commands import COMMIT_HEAD, Kind
 from geraft.pages.deltas import PAGE_BYTES, encode_difference
 from geraft.pages.files.names import root_path
 from geraft.pages.files.newest import newest_version
+from geraft.pages.files.open_files import PagesDamaged
 from geraft.pages.snapshots.references import HEADER_AT
-from geraft.replicated.app_databases import PagesDamaged
 from geraft.simple import FileRepository
 
 SNAPSHOT_INDEX = 2
@@ -63,7 +63,7 @@ class Expected(NamedTuple):
 
 
 def commit_difference(node: SingleApp) -> None:
-    head = node.app._state_of(NAME).head
+    head = node.app.state_of(NAME).head
     start = COMMIT_HEAD.pack(head.version, head.token, head.page_count, 0)
     assert node.write(Kind.COMMIT, "c", start + encode_difference(1, page("a"), CHANGED)).is_accepted
 
@@ -123,7 +123,7 @@ def place_of_block(node: SingleApp, block: str) -> tuple[Path, range]:
         return path, range(path.stat().st_size)
     if block == "header":
         path = snapshot_path(node.directory, SNAPSHOT_INDEX)
-        header = node.app._snapshots.newest_two()[-1].encode()
+        header = node.app.kept_snapshots.newest_two()[-1].encode()
         start = path.read_bytes().index(header[:HEADER_AT])
         return path, range(start, start + len(header))
     entries = {
@@ -286,7 +286,7 @@ def log_of_all_writes() -> list[bytes]:
         node.commit_pages({2: page("b"), 3: page("b")})
         node.write(Kind.ACQUIRE, "s")
         node.write(Kind.STAGE, "s", encode_pages({3: page("s"), 5: page("s")}))
-        head = node.app._state_of(NAME).head
+        head = node.app.state_of(NAME).head
         assert node.write(Kind.COMMIT, "s", COMMIT_HEAD.pack(head.version, head.token, 5, 2)).is_accepted
         node.commit_pages({4: page("d")})
         return node.log
@@ -297,7 +297,7 @@ def apply_with_retries(fault: Any, *, refers: bool, writes_behind: bool) -> list
     log = log_of_all_writes()
     results = []
     with single_app(refers=refers) as node, patch("geraft.pages.files.appender.FILE_BLOCKS_MIN", 4), fault:
-        write_behind = node.app._geraft_write_behind(lambda: writes_behind)
+        node.app.allow_write_behind(lambda: writes_behind)
 
         def run(step: Callable[..., Any], *arguments: Any) -> None:
             before = node.pages
@@ -312,7 +312,7 @@ def apply_with_retries(fault: Any, *, refers: bool, writes_behind: bool) -> list
         for index, command in enumerate(log, 1):
             node.log.append(command)
             run(node.app.process_write, command, index)
-            run(write_behind)
+            run(node.app.write_behind)
             if index == 6:  # with staged pages
                 run(node.take_snapshot)
                 results.append(stream := node.stream(index))

@@ -22,10 +22,11 @@ from geraft.cli.recover import ACCEPT
 from geraft.cli.recover import recover as recover_command
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import RecoveryRefused, StorageCorrupt
+from geraft.pages.extension import DatabasesExtension
 from geraft.pages.files.roots import RootFile
 from geraft.recovery import inspect, recover, verify
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
-from geraft.runtime.startup.resume import _snapshots_to_skip
 from geraft.sql import Database
 from geraft.storage import SqliteStorage
 from geraft.structures import Structures
@@ -240,7 +241,7 @@ def test_fallback_keeps_the_damaged_files_and_survives_a_kill_at_each_root(copy:
 
 def test_damaged_snapshot_stays_until_a_newer_one_is_readable() -> None:
     forgotten: list[int] = []
-    catalogue = SnapshotCatalogue(Mock(), forget=forgotten.append, found_damaged=Mock(), failed=Mock())
+    catalogue = SnapshotCatalogue(Mock(), NodeExtension(), forget=forgotten.append, found_damaged=Mock(), failed=Mock())
     for index in (10, 20, 30):
         catalogue.recorded(Mock(index=index))
     catalogue.damaged[30] = "a page is missing"
@@ -263,20 +264,24 @@ def test_voters_that_all_lack_pages_fall_back_to_equal_states(cluster: StoppedCl
     assert [read_pages(tmp_path / id) for id in cluster.members] == [read_pages(cluster.directory / "n1")] * 3
 
 
+def falls_back_with_user_code(directory: Path) -> bool:
+    """Return whether a starting node looks for damaged snapshots to skip, if its class has commands of a user."""
+    app = Mock(app=Mock(user_class=Mock(has_user_code=True)))
+    with closing(store_of(directory)) as storage:
+        return bool(DatabasesExtension(app, app).before_restore(storage.open(), storage.read))
+
+
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_node_with_commands_of_a_user_falls_back_only_as_the_sole_voter(copy: Path, is_alone: bool) -> None:
     """Edited commands would give it another state than the other voters have."""
     if is_alone:
         recover(store_of(copy))
-    extras = Mock(user_class=Mock(has_user_code=True))
-    with closing(store_of(copy)) as storage:
-        assert bool(_snapshots_to_skip(storage.open(), storage, extras)) == is_alone
+    assert falls_back_with_user_code(copy) == is_alone
 
 
 def test_empty_voters_of_a_recovery_do_not_prevent_the_fallback(copy: Path, cluster: StoppedCluster) -> None:
     recover(store_of(copy), voters=cluster.members)
-    with closing(store_of(copy)) as storage:
-        assert _snapshots_to_skip(storage.open(), storage, Mock(user_class=Mock(has_user_code=True)))
+    assert falls_back_with_user_code(copy)
 
 
 def test_node_of_geraft_sql_is_recovered_with_a_warning_without_its_snapshots(tmp_path: Path) -> None:

@@ -64,8 +64,8 @@ class SmallDisk:
 
     def _propose(self, kind: Kind, name: str, body: bytes) -> bool:
         app = self.node.app
-        need = app._space_use.need_of(encode_request(kind, name, token("w"), body))
-        report = DiskReport(*self.space(), *app._geraft_upkeep_room())
+        need = app.space_use.need_of(encode_request(kind, name, token("w"), body))
+        report = DiskReport(*self.space(), *app.upkeep_room())
         if not report.has_room(need, COPIES * max(need.size_bytes, len(body))):
             return False
         self._log_bytes = [size + len(body) for size in self._log_bytes]
@@ -74,7 +74,7 @@ class SmallDisk:
 
     def attempt(self, name: str, numbers: Sequence[int], *, deletes: bool = False) -> bool:
         """Run a transaction that changes these pages. Return whether it had room."""
-        head = self.node.app._state_of(name).head
+        head = self.node.app.state_of(name).head
         page_count = max(head.page_count, *numbers)
         self._free_pages += deletes
         pages = {number: self.random.randbytes(8).ljust(PAGE_BYTES) for number in numbers}
@@ -178,7 +178,7 @@ def test_rule_36_drop_may_use_the_room_for_upkeep() -> None:
     with filled_disk(48, [NAME], refers=True) as disk:
         disk.size_bytes -= disk.space().free_bytes - RESERVE_BYTES  # another program takes the room
         assert not disk.attempt(NAME, disk.some_pages(NAME, 1), deletes=True)
-        head = disk.node.app._state_of(NAME).head
+        head = disk.node.app.state_of(NAME).head
         disk.expected[NAME] = {1: bytes(PAGE_BYTES)}
         drop = COMMIT_HEAD.pack(head.version, head.token, 1, 0) + encode_pages(disk.expected[NAME])
         assert disk._propose(Kind.COMMIT, NAME, drop) and disk.grow(NAME)
@@ -188,7 +188,7 @@ def test_small_databases_need_little_room_and_keep_few_dead_blocks_on_a_tight_di
     with single_app(refers=True) as node:
         for name in "abcdefgh":
             node.commit_pages({1: bytes(PAGE_BYTES)}, name=name)
-        assert node.app._geraft_upkeep_room().planned_bytes < 5 * 10**6
+        assert node.app.upkeep_room().planned_bytes < 5 * 10**6
         for _ in range(100):
             node.commit_pages({1: bytes(PAGE_BYTES)}, name="a")
         for _ in range(4):
@@ -201,9 +201,9 @@ def test_full_snapshot_with_staged_pages_does_not_enlarge_the_room() -> None:
     with single_app() as node:
         node.commit_pages(pages)
         node.look_after_files()
-        before_bytes = node.app._geraft_upkeep_room().snapshot_bytes
+        before_bytes = node.app.upkeep_room().snapshot_bytes
         node.write(Kind.ACQUIRE, "w")
         node.write(Kind.STAGE, "w", encode_pages(pages))
         assert not node.look_after_files(reserve_bytes=2**60, log_bytes=2**60).wants_snapshot
         node.take_snapshot()
-        assert node.app._geraft_upkeep_room().snapshot_bytes < before_bytes
+        assert node.app.upkeep_room().snapshot_bytes < before_bytes

@@ -40,7 +40,11 @@ FAST = {"heartbeat_interval_seconds": 0.05, "election_timeout_seconds": 0.4}
 @pytest.fixture(scope="module", autouse=True)
 def quick_looks() -> Iterator[None]:
     """Let the nodes look at their files at each tick, and verify no cold page unless a test asks for that."""
-    with patch("geraft.runtime.disk_reserve.MEASURE_SECONDS", 0.05), patch("geraft.pages.upkeep.PASS_TURNS_MIN", 2**62):
+    with (
+        patch("geraft.runtime.disk_reserve.MEASURE_SECONDS", 0.05),
+        patch("geraft.pages.file_care.LOOK_SECONDS", 0.05),
+        patch("geraft.pages.upkeep.PASS_TURNS_MIN", 2**62),
+    ):
         yield
 
 

@@ -57,7 +57,7 @@ STATES: dict[str, Callable[[SingleApp], object]] = {
 def check_reference(node: SingleApp, index: int, full: bytes) -> None:
     assert node.is_reference(index) and snapshot_path(node.directory, index).stat().st_size < 2000
     assert node.stream(index) == full
-    assert node.app._snapshots.measure(index) == (len(full), crc32(full))
+    assert node.app.kept_snapshots.measure(index) == (len(full), crc32(full))
 
 
 @pytest.mark.parametrize("state", STATES)

@@ -7,7 +7,7 @@ import os
 import shutil
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from single_app import (
@@ -44,11 +44,12 @@ from geraft.pages.commands import (
     encode_request,
 )
 from geraft.pages.deltas import encode_difference, encode_whole
+from geraft.pages.extension import DatabasesExtension
 from geraft.pages.files.names import root_path
 from geraft.pages.files.newest import newest_version
+from geraft.pages.files.open_files import PagesDamaged
 from geraft.pages.snapshots.references import HEADER_AT, split_reference
 from geraft.pages.snapshots.stream import RECORD, Record
-from geraft.replicated.app_databases import PagesDamaged
 from geraft.replicated.pending_entries import PendingEntries
 from geraft.simple import to_raft_app
 from geraft.storage.snapshot_repositories import FileRepository
@@ -121,7 +122,7 @@ def test_rule_18_dropped_database_makes_room_only_from_the_feature_level_of_the_
             node.app.process_write(new, 4)
         node.app.feature_level_raised(QUEUE_LEVEL)
         node.app.process_write(new, 5)
-        assert [database.name for database in node.app._geraft_databases()] == ["new"]
+        assert [database.name for database in node.app.database_statuses()] == ["new"]
 
 
 # 26: a page store is kept only if this log leads to it
@@ -178,7 +179,7 @@ def test_rule_26_page_store_that_is_ahead_gives_no_snapshot_and_no_hash() -> Non
 def test_rule_26_snapshot_and_hash_include_postponed_commits(refers: bool) -> None:
     with single_app(refers=refers) as node:
         node.commit_in_turn("a")
-        node.app._geraft_write_behind(lambda: True)
+        node.app.allow_write_behind(lambda: True)
         node.commit_in_turn("b", 1, "a")
         assert node.pages == {1: page("a")}
         assert node.hash(full=False) == node.hash(full=True)
@@ -190,7 +191,7 @@ def test_rule_26_snapshot_and_hash_include_postponed_commits(refers: bool) -> No
 def test_rule_26_postponed_commit_precedes_staged_pages() -> None:
     with single_app() as node:
         node.commit_in_turn("a")
-        node.app._geraft_write_behind(lambda: True)
+        node.app.allow_write_behind(lambda: True)
         node.commit_in_turn("b", 1, "a")
         changed = b"c" + page("b")[1:]
         node.write(Kind.ACQUIRE, "c")
@@ -462,7 +463,7 @@ def test_rule_29_commit_is_not_foreseen_if_its_staged_pages_may_expire_first() -
         node.write(Kind.ACQUIRE, "s")
         node.write(Kind.STAGE, "s", encode_whole(1, page("s")))
         command = encode_request(Kind.COMMIT, NAME, token("s"), COMMIT_HEAD.pack(1, token("a"), 2, 1))
-        assert not node.app._state_of(NAME).is_sure_to_accept(decode_commit(command))
+        assert not node.app.state_of(NAME).is_sure_to_accept(decode_commit(command))
         node.pass_time(LEASE_SECONDS)
         assert not node.commit("s", 1, "a", b"", staged=1)
 
@@ -471,7 +472,7 @@ def test_rule_29_commit_is_not_foreseen_for_a_database_that_does_not_exist() -> 
     with single_app() as node:
         deltas = encode_whole(1, page("s"))
         command = encode_request(Kind.COMMIT, NAME, token("s"), COMMIT_HEAD.pack(0, token("\0"), 2, 0) + deltas)
-        assert not node.app._state_of(NAME).is_sure_to_accept(decode_commit(command))
+        assert not node.app.state_of(NAME).is_sure_to_accept(decode_commit(command))
         assert not node.commit("s", 0, deltas=deltas)
 
 
@@ -566,7 +567,7 @@ def test_rule_34_install_replaces_the_root_file_whose_data_files_it_deletes() ->
 def test_rule_34_stopped_node_deletes_no_file() -> None:
     """Its applier may still run when the next node has begun to write in the directory."""
     with single_app() as stopped:
-        stopped.app._geraft_abandon_files()
+        stopped.app.abandon_files()
         with closing(SingleApp(stopped.directory)) as node:
             node.commit_in_turn("a")
             stopped.look_after_files()
@@ -641,7 +642,9 @@ def test_rule_34_truncated_file_gets_no_reference() -> None:
     with single_app(refers=True) as node:
         node.commit_in_turn("a")
         store = node.app.copy_snapshot(2)
-        node.app._snapshots.measure_pages(node.app._snapshots._pending[0]())  # the map is in the cache from now on
+        node.app.kept_snapshots.measure_pages(
+            node.app.kept_snapshots._pending[0]()
+        )  # the map is in the cache from now on
         os.truncate(data_files(node.directory).pop(), 1)
         with pytest.raises(PagesDamaged, match="the file is truncated"):
             store()
@@ -670,7 +673,7 @@ def test_rule_34_repository_of_the_user_gets_no_reference() -> None:
         node.close()
         node.app = app = to_raft_app(ObjectApp(Structures), FileRepository(node.directory / "of the user"))
         app.keep_beside(str(node.directory / "snapshots"))
-        app._geraft_allow_references(app, lambda: 3)
+        app.allow_references(lambda: 3)
         app.install_snapshot(None)
         app.feature_level_raised(REFERENCES_LEVEL)
         node.commit_in_turn("a")
@@ -679,11 +682,13 @@ def test_rule_34_repository_of_the_user_gets_no_reference() -> None:
 
 def test_rule_34_wrapped_app_makes_no_reference() -> None:
     """The wrapper may change the bytes of a snapshot, so their checksum does not follow from the map."""
-    with single_app() as node:
-        node.app.feature_level_raised(REFERENCES_LEVEL)
-        node.app._geraft_allow_references(object(), lambda: 3)
-        node.commit_in_turn("a")
-        assert not node.is_reference(node.take_snapshot())
+    for is_wrapped in (False, True):
+        with single_app() as node:
+            node.app.feature_level_raised(REFERENCES_LEVEL)
+            view = Mock(raft=Mock(count_voters=lambda: 3), wall_clock=float)
+            DatabasesExtension(node.app, object() if is_wrapped else node.app).on_start(view)
+            node.commit_in_turn("a")
+            assert node.is_reference(node.take_snapshot()) != is_wrapped
 
 
 def test_rule_34_fetched_snapshot_becomes_a_reference_only_if_that_gives_the_same_stream() -> None:
@@ -706,6 +711,6 @@ def test_rule_37_query_of_a_version_passes_all_entries_but_those_of_its_database
         query = encode_request(Kind.QUERY, NAME)
         unrelated = PendingEntries([b"any command", encode_request(Kind.COMMIT, "other")], [], 9, 1)
         related = PendingEntries([encode_request(Kind.COMMIT, NAME)], [], 9, 1)
-        assert node.app._geraft_read_past(query, unrelated) == node.app.process_read(query)
-        assert node.app._geraft_read_past(query, related) is None
-        assert node.app._geraft_read_past(encode_request(Kind.QUERY, NAME, token("b")), unrelated) is None
+        assert node.app.read_past(query, unrelated) == node.app.process_read(query)
+        assert node.app.read_past(query, related) is None
+        assert node.app.read_past(encode_request(Kind.QUERY, NAME, token("b")), unrelated) is None

@@ -79,7 +79,7 @@ def test_rule_36_cleaning_leaves_room_for_the_references_that_end_it(structure_b
         node.commit_pages(dict.fromkeys(range(1, 1025), page("a")))
         (first,) = data_files(node.directory)
         node.commit_pages(dict.fromkeys(range(1, 513), page("b")))
-        node.app._snapshots.own_bytes = structure_bytes
+        node.app.kept_snapshots.own_bytes = structure_bytes
         for _ in range(4):
             node.look_after_files()
         assert first.exists() != is_cleaned

@@ -13,8 +13,8 @@ import pytest
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_batch, seal_method
 from geraft.objects.values import pack, seal
-from geraft.replicated.app_extras import extras_of
 from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
+from geraft.runtime.extension import extension_of
 from geraft.simple import to_raft_app
 from geraft.sql import DatabaseApp, Statement
 from geraft.sql.statements import pack_statements
@@ -26,7 +26,7 @@ NeedOf = Callable[[bytes], SpaceNeed]
 @pytest.fixture
 def need_of(request: pytest.FixtureRequest) -> NeedOf:
     app = DatabaseApp() if request.param == "sql" else to_raft_app(ObjectApp(Structures))
-    return extras_of(app).space_need
+    return extension_of(app).space_need
 
 
 def call(name: str, *arguments: Any) -> bytes:

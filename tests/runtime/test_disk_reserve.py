@@ -40,6 +40,7 @@ ALONE = {"n1": "127.0.0.1:0"}
 @pytest.fixture(autouse=True)
 def measure_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_reserve, "MEASURE_SECONDS", 0.02)
+    monkeypatch.setattr("geraft.pages.file_care.LOOK_SECONDS", 0.02)
     monkeypatch.setattr(space_reclaimer, "FREE_SECONDS", 0.1)
 
 
@@ -176,7 +177,7 @@ def test_rule_36_leader_keeps_the_room_of_its_followers_and_gives_them_entries(t
 
     def set_room(room: UpkeepRoom) -> None:
         for follower in stores.values():
-            follower.node.raft_node._runtime.parts.app._geraft_upkeep_room = lambda: room
+            follower.node.raft_node._runtime.parts.app.upkeep_room = lambda: room
 
     grow, change = "INSERT INTO t VALUES (0, zeroblob(9000))", "UPDATE t SET number = number + 1 WHERE rowid = 1"
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))

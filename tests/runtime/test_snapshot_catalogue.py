@@ -10,13 +10,16 @@ from runtime_parts import Journal, wait_until
 from geraft.core.entries import EntryId
 from geraft.core.membership import NO_MEMBERS
 from geraft.core.snapshots import Snapshot
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
 
 
 def test_dropped_reader_releases_its_snapshot_without_waiting_for_the_lock() -> None:
     """A garbage collection may end the reader in a thread that holds the lock of the catalogue."""
     forgotten: list[int] = []
-    catalogue = SnapshotCatalogue(Journal(), forget=forgotten.append, found_damaged=print, failed=print)
+    catalogue = SnapshotCatalogue(
+        Journal(), NodeExtension(), forget=forgotten.append, found_damaged=print, failed=print
+    )
     for index in (1, 2, 3):
         last = EntryId(term=1, index=index)
         catalogue.recorded(

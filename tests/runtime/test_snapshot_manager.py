@@ -22,6 +22,7 @@ from geraft.replicated.cluster_state import ClusterState, commands_for_app
 from geraft.replicated.encoding import encode_session_write
 from geraft.replicated.sessions import SessionLimits, open_session_command
 from geraft.runtime.applying.applier import AppliedStateRequest
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.log_io import ForgetSnapshot
 from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.runtime.snapshots.snapshot_manager import BATCH_BYTES, LoggedCommands, SnapshotManager
@@ -81,6 +82,7 @@ class Desk:
         self.applier = SimpleNamespace(queue=SimpleNamespace(put=self.request_applied_state), state_error="")
         self.snapshot_manager = SnapshotManager(
             self.app,
+            NodeExtension(),
             self.storage,
             applier=self.applier,
             log_writer=SimpleNamespace(queue=SimpleNamespace(put=self.write)),
@@ -296,7 +298,7 @@ def test_request_while_a_copy_is_stored_gets_the_next_one(desk: Desk) -> None:
 
 def test_copy_begins_once_the_app_has_prepared_it(desk: Desk) -> None:
     steps = [False, False, True]
-    desk.snapshot_manager._prepare_snapshot = lambda: steps.pop(0)
+    desk.snapshot_manager._extension.before_snapshot = lambda: steps.pop(0)
 
     def copy(index: int) -> Callable[[], None]:
         assert not steps

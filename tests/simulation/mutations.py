@@ -47,7 +47,7 @@ MUTATIONS = (
         10,
         "reads of a deposed leader are lost",
         "runtime/loop/call_handler.py",
-        "            self._redirect(self._callers.reads.take(token))",
+        "            self.redirect(self._callers.reads.take(token))",
         "            self._callers.reads.take(token)",
     ),
     Mutation(

@@ -13,7 +13,7 @@ from writers_cluster import run_seeds
 
 from geraft.pages.app import DatabasesApp
 from geraft.pages.leases.local_writers import LocalWriters
-from geraft.pages.leases.write_leases import WriteLeases
+from geraft.pages.leases.write_leases import WriteLeaseHandler
 from geraft.pages.leases.write_queue import WriteQueue
 from geraft.pages.state import DatabaseState
 
@@ -73,7 +73,7 @@ MUTATIONS = {
         WriteQueue._grant_first, " <= self._raft.commit_index", "", "reads a version that is not committed", "calm", 0
     ),
     "result of a commit is foreseen behind other entries": Mutation(
-        WriteLeases._reaches_app_next, "return is_next and", "return", "commit that was refused", "faults", 11
+        WriteLeaseHandler._reaches_app_next, "return is_next and", "return", "commit that was refused", "faults", 11
     ),
     "local pass to a writer that does not overlap": Mutation(
         WriteQueue.grant,
@@ -84,21 +84,21 @@ MUTATIONS = {
         0,
     ),
     "no confirmation of the leader": Mutation(
-        WriteLeases._confirm, "if place.is_confirmed or", "if True or", "misses an answered commit", "faults", 79
+        WriteLeaseHandler._confirm, "if place.is_confirmed or", "if True or", "misses an answered commit", "faults", 79
     ),
     "no collection by a new leader": Mutation(
-        WriteLeases._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 46
+        WriteLeaseHandler._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 46
     ),
     "collection begins only after the wait for read leases": Mutation(
-        WriteLeases._has_collected,
-        "if raft.peer_ids else self._clock()",
+        WriteLeaseHandler._has_collected,
+        "if raft.has_peers() else self._clock()",
         "if False else self._clock()",
         "grants late",
         "handovers",
         2,
     ),
     "release with a token is always accepted": Mutation(
-        DatabasesApp._prepare, "self._state_of(name).head.token == request[at:]", "True", "is not durable", "faults", 31
+        DatabasesApp._prepare, "self.state_of(name).head.token == request[at:]", "True", "is not durable", "faults", 31
     ),
     "no check of the base version": Mutation(
         DatabaseState.may_commit, "return is_current and", "return", "breaks the chain", "faults", 4

@@ -24,7 +24,7 @@ from geraft.core.events import ReadLeaseWanted
 from geraft.core.messages import AppendEntries, PeerMessage
 from geraft.pages.commands import LEASE_SECONDS, NO_TOKEN, QUEUE_LEVEL, Kind, decode_request
 from geraft.pages.leases.local_writers import LocalWriters
-from geraft.pages.leases.write_leases import WriteLeases
+from geraft.pages.leases.write_leases import WriteLeaseHandler
 from geraft.pages.leases.write_queue import WriteQueue
 from geraft.replicated.sessions import SessionLimits
 from geraft.testing.simulation import cluster
@@ -39,6 +39,10 @@ GHOST_SECONDS = 2.0
 """Time limit for the nodes to drop the lease of a transaction that has ended, if no message is lost."""
 FIRST_GRANT_SECONDS = read_leases.WAIT_SECONDS + 0.25
 """Time limit after an election for the leader to begin to grant write leases, if no message is lost."""
+
+
+def core_of(queue: WriteQueue) -> Any:
+    return queue._raft._raft
 
 
 class WritersSimulation(cluster.Simulation):
@@ -82,7 +86,7 @@ class WritersSimulation(cluster.Simulation):
             logging.disable()
             for name in ("enter", "renew", "appended", "grant"):
                 stack.enter_context(self._watch(WriteQueue, name))
-            stack.enter_context(self._watch(WriteLeases, "admit"))
+            stack.enter_context(self._watch(WriteLeaseHandler, "admit"))
             stack.enter_context(self._watch(LocalWriters, "_grant"))
             try:
                 self._play()
@@ -198,9 +202,9 @@ class WritersSimulation(cluster.Simulation):
             elif name == "admit":
                 self.count("commit replaced by a release", result[-1] is not first)
             elif name == "appended" and first.kind is Kind.COMMIT:
-                self._appended.setdefault(first.token, []).append((owner._raft, owner._raft.term, others[1]))
+                self._appended.setdefault(first.token, []).append((core_of(owner), core_of(owner).term, others[1]))
             elif name == "grant":
-                self._check_first_grant(owner._raft, first)
+                self._check_first_grant(core_of(owner), first)
             elif name == "_grant":
                 self.count("local pass", owner._passed is not None and others[0] is owner._passed[1])
             return result

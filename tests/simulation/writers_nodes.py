@@ -16,11 +16,14 @@ from geraft.calls.requests import Call
 from geraft.core.messages import PeerMessage
 from geraft.core.settings import Settings
 from geraft.errors import NoLeader
+from geraft.objects.app import ObjectApp
 from geraft.pages.app import DatabasesApp
 from geraft.pages.commands import QUEUE_LEVEL
 from geraft.pages.deltas import EMPTY_PAGE, Delta
+from geraft.pages.extension import DatabasesExtension
 from geraft.pages.state import DatabaseState, Head
 from geraft.simple import SimpleRaftApp, TimedAppAdapter
+from geraft.structures import Structures
 from geraft.testing.simulation import parts, server
 from geraft.threads.waiters import fail
 from geraft.transport.members.member_support import MemberSupport
@@ -34,6 +37,7 @@ class MemoryStore(SimpleRaftApp):
     """The page store of the only database, and the structures beside it. A crash loses its content."""
 
     has_data_files = False
+    user_class = ObjectApp(Structures).user_class
 
     def __init__(self) -> None:
         self.context = SimpleNamespace(feature_level=1, elapsed_seconds=0.0, generation=0)
@@ -96,13 +100,13 @@ class MemoryDatabases(DatabasesApp):
     install_snapshot = TimedAppAdapter.install_snapshot
 
     def __init__(self, world: Any, store: Any, repository: Any) -> None:
-        super().__init__(store, repository)
+        super().__init__(store, repository, DatabasesExtension)
         self._world, self._files, self._databases = world, store, store.databases
 
-    def _geraft_open_files(self, *arguments: Any) -> None:
+    def open_files(self, *arguments: Any) -> None:
         pass
 
-    _geraft_close_files = _geraft_open_files
+    close_files = open_files
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
         world, (answer, _) = self._world, super().process_write(request, entry_index)
@@ -148,7 +152,7 @@ class DatabaseServer(server.SimulatedServer):
 
     def leftovers(self) -> Sequence[object]:
         """Return the writers and places that the node has in its memory or in its applied state."""
-        leases: Any = self.loop.calls.leases
+        leases: Any = self._parts.extension._leases
         places = [place for queue in leases._queues.values() for place in queue.places.values()]
         logged = self.store.databases[NAME].writers
         return [*leases._local.writers.values(), *places, *logged, *self.loop.callers.awaiting_lease.values()]

@@ -15,9 +15,9 @@ from test_models import MODELS
 from geraft.errors import CommandFailed, Refused
 from geraft.objects.app import ObjectApp
 from geraft.objects.state_machine import copier
-from geraft.replicated.app_extras import extras_of
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
+from geraft.runtime.extension import extension_of
 from geraft.structures import Structures
 from geraft.structures.base import snapshots
 from geraft.testing.memory import MemoryCluster
@@ -126,8 +126,8 @@ def test_snapshot_waits_until_changes_beside_an_earlier_copy_are_merged(monkeypa
             break
     for number in range(1000):
         store.dict("dict")[number] = "y"
-    assert not extras_of(cluster.app).prepare_snapshot()
-    while not extras_of(cluster.app).prepare_snapshot():
+    assert not extension_of(cluster.app).before_snapshot()
+    while not extension_of(cluster.app).before_snapshot():
         pass
     assert not isinstance(cluster.app._live.state._held["dict"].items, LayeredDict)
     merged: list[int] = []

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 
 from geraft.errors import SnapshotFailed
 from geraft.objects.default_hash import hash_attributes
+from geraft.objects.omitted import omit_instructions
 from geraft.objects.replay_check import ReplayCheck
 from geraft.objects.snapshots import CHECKED_PARTS_MAX
 from geraft.objects.state_digests import StateDigests
@@ -49,6 +50,7 @@ class UserClassChecks:
         self._copier = copier
         self._budget = TimeBudget(SMALL_STATE_SHARE)
         self.object_name = live.name
+        self.make_adapter = live.kind._geraft_make_adapter
         self.has_user_code = bool(user_code)
         self.default_hash = None if has_own_hash else self._hash_attributes
         self.describe_variables = user_code.describe_variables
@@ -62,6 +64,15 @@ class UserClassChecks:
     @property
     def state_bytes(self) -> int:
         return self._copier.state_bytes
+
+    def way_out(self, index: int) -> str:
+        """Return how an operator can omit the command of this entry; "" unless it was begun last. Any thread."""
+        return omit_instructions(index, self._last.begun_request) if index == self._last.begun_index else ""
+
+    def prepare_snapshot(self) -> bool:
+        """Return whether a snapshot can begin without delaying commands. If not, do a step towards that."""
+        with self._live.lock:
+            return self._live.is_half_changed or self._copier.prepare_snapshot()
 
     # The record of outcomes and digests
 

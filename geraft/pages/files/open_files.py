@@ -21,7 +21,7 @@ from geraft.errors import StorageError, StorageFailed
 from geraft.files import make_private, open_file
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files.names import MARKER_SUFFIX, data_path
-from geraft.replicated.app_databases import PagesDamaged
+from geraft.runtime.extension import AppFilesDamaged
 from geraft.threads.signal_handlers import raise_interrupt
 
 ENTRY = Struct("<QII")
@@ -30,6 +30,10 @@ page's number, and that of a node of the map from 0."""
 NO_ENTRY = bytes(ENTRY.size)
 DAMAGE_ERRORS = errno.ENOENT, errno.EIO, errno.EBADMSG
 """The errors that prove the loss of data, unlike a full disk, a missing permission or a lack of descriptors."""
+
+
+class PagesDamaged(AppFilesDamaged):
+    """The files of a database are damaged."""
 
 
 class File(io.FileIO):

@@ -11,12 +11,11 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
-from geraft.core.reads import confirming_term
 from geraft.errors import NoLeader
 from geraft.pages.commands import LEASE_SECONDS, Kind, Request, decode_commit
 from geraft.pages.state import DatabaseState
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.loop.raft_driver import RaftDriver
+from geraft.runtime.node_view import LoopView
 from geraft.threads.waiters import fail, finish
 
 RENEW_SECONDS = 0.2
@@ -58,21 +57,16 @@ class LocalWriters:
     """For the node loop only.
 
     state_of: a function that returns the applied state of a database.
-    waiting: the calls of each writer are registered in this dict, so that they fail when the node ends.
     send: a function that passes a call to the leader, which may be this node.
-    put: a function that makes the node loop call its argument. It is called in any thread.
     """
 
-    def __init__(
-        self,
-        driver: RaftDriver,
-        state_of: Callable[[str], DatabaseState],
-        waiting: dict[int, list[Call]],
-        send: Callable[[Call], None],
-        put: Callable[[partial[None]], None],
-    ) -> None:
-        self._raft, self._clock = driver.raft, driver.clock
-        self._state_of, self._waiting, self._send, self._put = state_of, waiting, send, put
+    def __init__(self, loop: LoopView, state_of: Callable[[str], DatabaseState], send: Callable[[Call], None]) -> None:
+        self._raft = loop.raft
+        self._clock = loop.clock
+        self._waiting = loop.held_calls
+        self._put = loop.submit
+        self._state_of = state_of
+        self._send = send
         self.writers: dict[bytes, Writer] = {}
         self._passed: tuple[bytes, pb.LeaseRep] | None = None
         """The token of the holder that has ended last, and the answer for a writer that follows it."""
@@ -99,7 +93,7 @@ class LocalWriters:
         writer.request, writer.answer_at = request, now + request.patience_seconds
         writer.calls.append(call)
         request.version = self._state_of(request.database).head.version
-        request.node, request.store, request.term = self._raft.id, self._raft.store_id, confirming_term(self._raft)
+        request.node, request.store, request.term = self._raft.id, self._raft.store_id, self._raft.confirming_term()
         self._ask(writer, pb.LEASE_ACTION_ACQUIRE, call)
 
     def _use(self, writer: Writer, request: pb.LeaseReq) -> None:

@@ -1,4 +1,4 @@
-"""WriteLeases: the node loop's handler for LEASE calls, and for the commands of databases on their way to the log."""
+"""WriteLeaseHandler: handles LEASE calls, and the commands of databases on their way to the log, in the node loop."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
 from geraft.calls.requests import Call, CallKind, RemoteCall
-from geraft.core.reads import answer_follower
 from geraft.errors import ProposalDropped, Rejected, SessionExpired
 from geraft.names import printable
 from geraft.pages.commands import (
@@ -31,12 +31,8 @@ from geraft.pages.leases.local_writers import HOLDER, LocalWriters, Writer
 from geraft.pages.leases.write_queue import Place, WriteQueue, instead_of
 from geraft.pages.state import DatabaseState
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.sessions import SessionTable
-from geraft.runtime.loop.callers import WaitingCallers
-from geraft.runtime.loop.feature_levels import FeatureLevels
-from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
+from geraft.runtime.node_view import LoopView
 from geraft.runtime.reports.status import DatabaseStatus
-from geraft.threads.inbox import Inbox
 from geraft.threads.waiters import fail, finish
 
 GRANT_BYTES_MAX = 256 * 1024
@@ -50,47 +46,34 @@ LOGGED_PATIENCE_SECONDS = 1.0
 ABSENT = pb.LeaseRep(place=pb.LEASE_PLACE_ABSENT).SerializeToString()
 
 
-class WriteLeases:
-    """The LeaseHandler of a node. For the node loop only, except for `describe`.
+class WriteLeaseHandler:
+    """The write leases of one node. For the node loop only, except for `describe`. No method blocks.
 
     state_of: a function that returns the applied state of a database, while the applier may be changing it.
-    sessions: a function that returns the applied table of sessions, which the applier may be changing too.
-    redirect: a function that forwards calls to the leader.
-    propose: a function that appends writes of sessions at once.
     """
 
-    def __init__(
-        self,
-        state_of: Callable[[str], DatabaseState],
-        sessions: Callable[[], SessionTable],
-        driver: RaftDriver,
-        callers: WaitingCallers,
-        inbox: Inbox,
-        transport: PeerTransport,
-        levels: FeatureLevels,
-        redirect: Callable[[list[Call]], None],
-        propose: Callable[[list[Call]], None],
-    ) -> None:
-        self._raft, self._clock, self._inbox = driver.raft, driver.clock, inbox
-        self._transport, self._levels = transport, levels
-        self._sessions, self._propose = sessions, propose
-        self._waiting, self._state_of, self._redirect = callers.awaiting_lease, state_of, redirect
-        self._local = LocalWriters(driver, state_of, self._waiting, self._send, inbox.put)
+    def __init__(self, state_of: Callable[[str], DatabaseState], loop: LoopView) -> None:
+        self._state_of = state_of
+        self._loop = loop
+        self._raft = loop.raft
+        self._clock = loop.clock
+        self._local = LocalWriters(loop, state_of, self._send)
         self._queues: dict[str, WriteQueue] = {}
         self._leads_since: float | None = None
         """Since when holders could present their leases to this leader. None until its no-op is applied."""
 
     @property
     def awaits_app(self) -> bool:
+        """Whether the progress of the app may end the wait of a writer."""
         return any(queue.awaits_app for queue in self._queues.values())
 
     @property
     def _bytes_max(self) -> int:
-        return min(GRANT_BYTES_MAX, self._transport.command_bytes_max // 2)
+        return min(GRANT_BYTES_MAX, self._loop.command_bytes_max // 2)
 
     def _queue_of(self, name: str) -> WriteQueue:
         if name not in self._queues:
-            self._queues[name] = WriteQueue(self._raft, partial(self._state_of, name), self._waiting, self._inbox.put)
+            self._queues[name] = WriteQueue(self._loop, partial(self._state_of, name))
         return self._queues[name]
 
     # Calls for leases
@@ -100,7 +83,7 @@ class WriteLeases:
         request = _parse(call.message)
         if request is None:
             fail([call], Rejected("the request for a write lease is invalid"))
-        elif len(self._waiting) >= WRITERS_MAX and request.action != pb.LEASE_ACTION_RELEASE:
+        elif len(self._loop.held_calls) >= WRITERS_MAX and request.action != pb.LEASE_ACTION_RELEASE:
             fail([call], ProposalDropped(f"{WRITERS_MAX} transactions wait for write leases already"))
         elif call.forwarded:
             self._send(call)
@@ -108,8 +91,8 @@ class WriteLeases:
             self._local.take(call, request)
 
     def _send(self, call: Call) -> None:
-        if self._raft.leadership is None:
-            self._redirect([call])
+        if not self._raft.is_leader:
+            self._loop.forward([call])
             return
         request, now = pb.LeaseReq.FromString(call.message), self._clock()
         queue = self._queue_of(request.database)
@@ -131,7 +114,7 @@ class WriteLeases:
     def _confirm(self, place: Place, deadline: float) -> None:
         """Confirm that no later leader existed when the writer asked, in the ways of a linearizable read."""
         request = place.request
-        if place.is_confirmed or answer_follower(self._raft, request.node, request.store, request.term).read_index:
+        if place.is_confirmed or self._raft.is_confirmed_by(request.node, request.store, request.term):
             place.is_confirmed = True
             return
 
@@ -140,9 +123,10 @@ class WriteLeases:
 
         question = RemoteCall(CallKind.READ_INDEX, b"", deadline=deadline, number=0, sink=answered, forwarded=True)
         question.is_call = False
-        self._inbox.put(question)
+        self._loop.submit(question)
 
     def grant(self) -> None:
+        """Answer the writers whose turn it is."""
         if self._queues and self._has_collected():
             now, bytes_max = self._clock(), self._bytes_max
             for queue in self._queues.values():
@@ -151,15 +135,15 @@ class WriteLeases:
     def _has_collected(self) -> bool:
         """Return whether this leader can know all earlier commits, and the leases that earlier leaders have granted."""
         raft = self._raft
-        if raft.leadership is None or raft.last_applied < raft.leadership.noop_index:
+        if (elected_at := raft.elected_at()) is None:
             return False
         if self._leads_since is None:
             # Peers learn of a leader at its election, even if its first commit has to wait for read leases.
             # A lone node may have replayed a long log before its writers could reach it.
-            self._leads_since = raft.leadership.began_at_seconds if raft.peer_ids else self._clock()
-        if self._levels.raised_index or self._levels.level < QUEUE_LEVEL:  # no earlier leader had a queue
+            self._leads_since = elected_at if raft.has_peers() else self._clock()
+        if self._loop.has_raised_level or self._loop.feature_level < QUEUE_LEVEL:  # no earlier leader had a queue
             return True
-        seconds = COLLECT_PART * raft.settings.election_timeout_seconds if raft.peer_ids else LONE_COLLECT_SECONDS
+        seconds = COLLECT_PART * raft.election_timeout_seconds if raft.has_peers() else LONE_COLLECT_SECONDS
         return self._clock() >= self._leads_since + seconds
 
     # Commands
@@ -171,11 +155,12 @@ class WriteLeases:
                 self._local.note_command(request, call.message, may_pass=not self._has_expired(call))
 
     def _has_expired(self, call: Call) -> bool:
-        return call.session is not None and call.session.session not in self._sessions()
+        return call.session is not None and call.session.session not in self._loop.sessions()
 
     def admit(self, call: Call) -> list[Call]:
+        """Return the writes that the leader now proposes in place of this one, which may wait or fail instead."""
         request = _command_of(call)
-        if request is None or self._levels.level < QUEUE_LEVEL:
+        if request is None or self._loop.feature_level < QUEUE_LEVEL:
             return [call]
         kind, name, token, body_at = request
         queue = self._queue_of(name)
@@ -212,7 +197,7 @@ class WriteLeases:
         If so, the applier has nothing to do until then, and this thread may read its state.
         """
         is_next = entry_index == self._raft.last_applied + 1
-        return is_next and call.session is not None and self._sessions().is_new_write(*call.session)
+        return is_next and call.session is not None and self._loop.sessions().is_new_write(*call.session)
 
     # Events
 
@@ -230,7 +215,7 @@ class WriteLeases:
         self._local.tick(now)  # first: after a stall of this process, it renews the leases that would expire here
         for name, queue in list(self._queues.items()):
             if held := queue.take_held():
-                self._propose(held)
+                self._loop.propose(held)
             queue.tick(now)
             if queue.is_empty:
                 del self._queues[name]
@@ -247,6 +232,14 @@ class WriteLeases:
             waiting_writers=database.waiting_writers + len(writers) - (holder is not None),
             holder=printable(holder.request.description.decode(errors="replace")) if holder else database.holder,
         )
+
+
+def WriteLeases(state_of: Callable[[str], DatabaseState], *node: Any) -> WriteLeaseHandler:
+    """Create the handler for a node of release 0.5.0. node: the arguments of LoopView.
+
+    A worker of that release first imports this module when it takes over the node, which may be after an upgrade.
+    """
+    return WriteLeaseHandler(state_of, LoopView(*node))
 
 
 def _parse(message: bytes) -> pb.LeaseReq | None:

@@ -22,12 +22,12 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
 from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
-from geraft.core.raft import Raft
 from geraft.errors import ProposalDropped
 from geraft.pages.commands import LEASE_SECONDS, Commit, Kind, Request, decode_commit, encode_request
 from geraft.pages.leases.recent_commits import RecentCommits
 from geraft.pages.state import DatabaseState, Head
 from geraft.pb import geraft_pb2 as pb
+from geraft.runtime.node_view import LoopView
 from geraft.threads.waiters import fail, finish
 
 RECONNECT_SECONDS = 0.5
@@ -67,18 +67,13 @@ class WriteQueue:
     """The queue of one database during one term. For the node loop only.
 
     state: a function that returns the database's applied state, which the applier may be changing.
-    waiting: the calls of each place are registered in this dict, so that they fail when the node ends.
-    propose: a function that submits a write again.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        state: Callable[[], DatabaseState],
-        waiting: dict[int, list[Call]],
-        propose: Callable[[Call], None],
-    ) -> None:
-        self._raft, self._state, self._waiting, self._propose = raft, state, waiting, propose
+    def __init__(self, loop: LoopView, state: Callable[[], DatabaseState]) -> None:
+        self._raft = loop.raft
+        self._waiting = loop.held_calls
+        self._propose = loop.submit
+        self._state = state
         self.places: dict[bytes, Place] = {}
         self._commits = RecentCommits()
         self._held: list[Call] = []

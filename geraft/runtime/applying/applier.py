@@ -14,7 +14,6 @@ from geraft.common.logs import Logger
 from geraft.core.entries import EntryBatch, EntryTime
 from geraft.core.snapshots import Snapshot
 from geraft.errors import OutcomeUnknown
-from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.batches import BatchApplier, LogReplaced
@@ -26,8 +25,8 @@ from geraft.runtime.applying.pauses import Pauses, Stopped
 from geraft.runtime.applying.progress import Progress
 from geraft.runtime.applying.retries import NeedsRepair, Retrier
 from geraft.runtime.applying.state_hash_checker import Diverged, StateHashChecker, StateHashReady
-from geraft.runtime.applying.write_behind import WriteBehind
 from geraft.runtime.disk_reserve import DiskReserve
+from geraft.runtime.extension import NodeExtension, extension_of
 from geraft.runtime.loop.callers import Proposal, answer_calls
 from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
@@ -40,6 +39,9 @@ from geraft.threads.worker import WorkerThread
 from geraft.watches.topics import NotifiedBatch, current_batch
 
 log = Logger(__name__)
+
+BUSY_ITEMS_MAX = 8
+"""Number of work items after which the app's extension does its postponed work, although further items wait."""
 
 
 class ApplyWork(NamedTuple):
@@ -98,6 +100,7 @@ class Applier(WorkerThread):
     retried with growing pauses, while the rest of the node keeps running. Until connect() is called, the applier
     reports nothing and makes no snapshots, which is what a replay without a node needs.
 
+    extension, disk_reserve: those of the node; None for a replay without a node.
     apply_error: the last error of a call that is being retried, or else state_error. Any thread may read it.
     state_error: why the state is in quarantine; "" if it is not. Any thread may read it.
     label: the node's name in log messages.
@@ -111,17 +114,21 @@ class Applier(WorkerThread):
         retry_seconds: float,
         retry_max_seconds: float,
         on_crash: Callable[[BaseException], None],
+        extension: NodeExtension | None = None,
         disk_reserve: DiskReserve | None = None,
         pool: ThreadPool | None = None,
         label: str = "",
     ) -> None:
         super().__init__("geraft applier", on_crash, pool)
         self._app = app
+        self._extension = extension = extension or extension_of(app)
         self._label = label
         self._links = links = NodeLinks()
         self._phase = ApplierPhase.READY
         self._is_dropping = False  # not a phase, because any thread may set it; it is never reset
         self._postponed: deque[Any] = deque()  # items that were taken from the queue before their turn
+        self._busy_count = 0  # work items since the last idle work
+        self._does_idle_work = False  # only for a node, and only until the node stops during a retry of that work
         self.apply_error = ""
         self.state_error = ""
         self.recent = RecentEntries()
@@ -139,7 +146,9 @@ class Applier(WorkerThread):
         self._app_disk = AppDisk(app, self.retrier, label) if isinstance(app, DiskRaftApp) else None
         costly = CostlyEntries(storage, links, self._pause_for_verdict)
         # The lambdas look up the queue at each call, because start() may replace it.
-        self.hash_checker = StateHashChecker(app, self._app_disk, links, lambda ready: self.queue.put(ready), label)
+        self.hash_checker = StateHashChecker(
+            app, extension, self._app_disk, links, lambda ready: self.queue.put(ready), label
+        )
         self.batches = BatchApplier(
             app,
             storage,
@@ -164,11 +173,9 @@ class Applier(WorkerThread):
             on_replaced=self._on_state_replaced,
             label=label,
         )
-        extras = extras_of(app)
-        self._way_out = extras.way_out
-        self._write_behind = WriteBehind(extras, self.retrier, lambda: self.queue.empty(), lambda: self.queue.put(bool))
-        self.outcomes = OutcomeRecorder(extras.user_class, self.retrier)
-        extras.use_leader_first(costly)
+        self.outcomes = OutcomeRecorder(extension.user_class, self.retrier)
+        if hasattr(app, "leader_first"):  # a public attribute, so a user's app may have it too
+            app.leader_first = costly
 
     def connect(self, events: ApplierEvents, snapshots: SnapshotMaker, cluster: ClusterAccess | None = None) -> None:
         """Set the components that could only be created after this applier. Call this before the first entry is
@@ -179,8 +186,7 @@ class Applier(WorkerThread):
         self._links.events = events
         self._links.snapshots = snapshots
         self._links.cluster = cluster
-        if cluster is not None:
-            self._write_behind.allow(cluster.has_peers)
+        self._does_idle_work = cluster is not None
 
     # Progress and state -----------------------------------------------------------------------------------------------
 
@@ -246,7 +252,7 @@ class Applier(WorkerThread):
         There is no advice outside a command: the last one may be acknowledged, and leaving it out would lose it.
         """
         index = self.batches.command_index
-        return self._way_out(index) if index else ""
+        return self._extension.on_stuck(index) if index else ""
 
     # Start and end ----------------------------------------------------------------------------------------------------
 
@@ -281,7 +287,7 @@ class Applier(WorkerThread):
     def drop_queue(self) -> None:
         """Fail all waiting calls, because this node applies no further entries. Any thread."""
         self._is_dropping = True
-        self._write_behind.abandon()
+        self._extension.on_abandon()
         with contextlib.suppress(IndexError):  # the deque is empty
             while True:
                 self.drop(self._postponed.popleft())
@@ -303,7 +309,7 @@ class Applier(WorkerThread):
         if self._app_disk is not None:
             self._app_disk.close()
         self.outcomes.close()
-        self._write_behind.close()
+        self._extension.on_stop()
 
     # Pauses -----------------------------------------------------------------------------------------------------------
 
@@ -342,18 +348,31 @@ class Applier(WorkerThread):
         was_last = super()._take(item)
         while self._postponed and not was_last:
             was_last = super()._take(self._postponed.popleft())
-        self._write_behind.count_item()
-        self.write_files()
+        self._busy_count += 1
+        self.do_idle_work()
         return was_last
 
-    def write_files(self) -> None:
-        """Let the app make its postponed writes, if they are due. On the applier's thread."""
+    def do_idle_work(self) -> None:
+        """Call the extension's on_idle, unless further entries may soon share its work. On the applier's thread."""
+        if not self._does_idle_work or (self._busy_count < BUSY_ITEMS_MAX and not self.queue.empty()):
+            return
+        self._busy_count = 0
         try:
-            self._write_behind.write_if_due(self._progress.applied_index)
+            self.retrier.call("writing the files", self._call_on_idle, self._progress.applied_index)
         except Stopped:
             self._is_dropping = True
+            self._does_idle_work = False
         except NeedsRepair as damage:
             self.repair(str(damage))
+
+    def _call_on_idle(self) -> None:
+        has_more_work = self._extension.on_idle()
+        if has_more_work and self.queue.empty():
+            self.run_soon(lambda: None)  # after this item, the hook is called again
+
+    def run_soon(self, run: Callable[[], None]) -> None:
+        """Run the function on the applier's thread, between two work items. Any thread."""
+        self.queue.put(run)
 
     def work(self, item: Any) -> bool:
         if self._is_dropping:
@@ -412,7 +431,7 @@ class Applier(WorkerThread):
             for proposal in work.proposals:
                 answer_calls(proposal, replies, work.first_index, some_failed=self.batches.some_failed)
         else:
-            self.write_files()  # on a follower, it is reads that wait for these entries
+            self.do_idle_work()  # on a follower, it is reads that wait for these entries
         self.outcomes.report()
         if self.batches.deadlines.wants_time:
             self.batches.deadlines.report_if_changed(self.time)
@@ -501,6 +520,10 @@ class Applier(WorkerThread):
         needs_quarantine = self.hash_checker.take_ready(self.cluster_state, ready)
         if needs_quarantine:
             self._quarantine(self._progress.applied_index)
+
+    def may_repair(self) -> bool:
+        """Return whether another member can replace damaged files."""
+        return self.retrier.may_repair()
 
     def repair(self, damage: str) -> None:
         """Enter quarantine, and ask for the state of another member. On the applier's thread.

@@ -128,8 +128,6 @@ def cluster_access(raft: Raft, events: LoopEvents, transport: PeerTransport) -> 
         is_leader=lambda: raft.role is Role.LEADER,
         propose=events.put,
         ask_leader=ask_leader,
-        has_peers=lambda: bool(raft.peer_ids),
-        count_voters=lambda: len(raft.configuration.voter_ids),
         has_other_voters=lambda: any(id != raft.id for id in raft.configuration.voter_ids),
         last_check_index=lambda: raft.checks.last_index,
     )

@@ -98,8 +98,6 @@ class ClusterAccess(NamedTuple):
     propose: appends a verdict if this node leads.
     ask_leader: asks the leader for its progress, and takes a callback. If the leader answers, the callback receives the
     index of the leader's last applied entry and the index of its last log entry.
-    has_peers: returns whether the cluster has other members.
-    count_voters: returns the number of voters.
     has_other_voters: returns whether the cluster has a voter besides this node.
     last_check_index: returns the index of the newest state check in the log.
     """
@@ -108,8 +106,6 @@ class ClusterAccess(NamedTuple):
     is_leader: Callable[[], bool]
     propose: Callable[[EntryVerdict], None]
     ask_leader: Callable[[Callable[[int, int], None]], None]
-    has_peers: Callable[[], bool] = bool
-    count_voters: Callable[[], int] = int
     has_other_voters: Callable[[], bool] = bool
     last_check_index: Callable[[], int] = int
 

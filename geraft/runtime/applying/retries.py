@@ -11,9 +11,9 @@ import tenacity
 from geraft.app import MakeSnapshot
 from geraft.common.logs import Logger
 from geraft.errors import ClassEdited, Refused
-from geraft.replicated.app_databases import PagesDamaged
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.applying.pauses import Stopped
+from geraft.runtime.extension import AppFilesDamaged
 from geraft.threads.signal_handlers import raised_by_signal_handler
 
 log = Logger(__name__)
@@ -78,7 +78,7 @@ class Retrier:
 
     def may_repair(self) -> bool:
         """Return whether another member can replace damaged files. If so, `call` and `retry` raise NeedsRepair for
-        PagesDamaged."""
+        AppFilesDamaged."""
         cluster = self._links.cluster
         return cluster is not None and cluster.has_other_voters()
 
@@ -137,7 +137,7 @@ class Retrier:
         return float(wait(state))
 
     def _note_failure(self, called: str, index: int, attempt: int, error: BaseException) -> None:
-        if isinstance(error, PagesDamaged) and self.may_repair():
+        if isinstance(error, AppFilesDamaged) and self.may_repair():
             raise NeedsRepair(str(error)) from error
         failure = f"{called} of entry {index} raised {error!r} (attempt {attempt})"
         self._show_error(failure)

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
 from geraft.core.entries import HASH_VERSION_BYTES, EntryId, StateCheck, StateHash, append_state_hash
-from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.callbacks import NodeLinks
+from geraft.runtime.extension import NodeExtension
 
 log = Logger(__name__)
 
@@ -61,6 +61,7 @@ class StateHashChecker:
     def __init__(
         self,
         app: RaftApp,
+        extension: NodeExtension,
         app_disk: AppDisk | None,
         links: NodeLinks,
         on_ready: Callable[[StateHashReady], None],
@@ -72,7 +73,7 @@ class StateHashChecker:
         self._label = label
         self._links = links
         self._makes = overrides_state_hash(app)
-        user_class = None if self._makes else extras_of(app).user_class
+        user_class = None if self._makes else extension.user_class
         self._default_hash = user_class.default_hash if user_class is not None else None
         self.seconds = 0.0
         self._proved: StateHash | None = None

@@ -7,7 +7,6 @@ effect_handlers   effects about commits, messages to peers, and changes of the l
 snapshot_handler  effects about snapshots; the fetch that is in progress
 call_handler      writes and reads: proposes, confirms, forwards or parks them
 callers           registry of all waiting calls, so that each gets an answer
-lease_handler     the interface to the write leases of databases
 admin_requests    changes of members and transfers of leadership
 feature_levels    feature levels of the members, and what they may be sent
 tick_schedule     when the next tick is due; the ticker sleeps until then

@@ -6,7 +6,6 @@ It proposes writes, confirms reads, forwards calls to the leader, and parks (que
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from random import Random
 
 from geraft.calls.requests import (
@@ -47,10 +46,10 @@ from geraft.replicated.encoding import EntryVerdict, encode_level, encode_sessio
 from geraft.rights import AccessRules
 from geraft.runtime.applying.watchdog import Watchdog
 from geraft.runtime.disk_reserve import DiskReserve
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
-from geraft.runtime.loop.lease_handler import LeaseHandler
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.runtime.reads.follower_reads import FollowerReads
 from geraft.runtime.reads.lease_reads import LeaseReads
@@ -86,7 +85,6 @@ class CallHandler:
     why_no_leader: a function that returns the explanation for NoLeader errors.
     cluster_level: a function that returns the cluster's feature level after the last applied entry.
     applied_birth: a function that returns the cluster's birth according to the applied entries.
-    make_leases: a function that creates the LeaseHandler; None if the app has no databases.
     level_allowed: the highest feature level that this node's settings permit.
     followers_read: whether this node answers linearizable reads while it follows.
     """
@@ -115,7 +113,7 @@ class CallHandler:
         applied_birth: Callable[[], Birth],
         level_allowed: int,
         followers_read: bool,
-        make_leases: Callable[..., LeaseHandler] | None = None,
+        extension: NodeExtension,
         label: str,
     ) -> None:
         self._driver = driver
@@ -134,6 +132,7 @@ class CallHandler:
         self._why_no_leader = why_no_leader
         self._key_authorizer = key_authorizer
         self._disk = disk
+        self._extension = extension
         self._index_calls = 0  # upper limit of how many INDEX and READ_INDEX calls wait among the reads
         self.levels = FeatureLevels(
             driver,
@@ -144,14 +143,8 @@ class CallHandler:
             propose=self._propose_level,
             label=label,
         )
-        self.follower_reads = FollowerReads(
-            driver, callers, inbox, transport, self._redirect, is_enabled=followers_read
-        )
+        self.follower_reads = FollowerReads(driver, callers, inbox, transport, self.redirect, is_enabled=followers_read)
         self.topic_waits = TopicWaits(driver, callers, key_authorizer)
-        self.leases = None
-        if make_leases is not None:
-            propose = partial(self._propose, kind=EntryKind.SESSION)
-            self.leases = make_leases(driver, callers, inbox, transport, self.levels, self._redirect, propose)
         driver.add_handlers(
             {
                 ProposalAccepted: self._proposal_accepted,
@@ -175,18 +168,15 @@ class CallHandler:
             self._start_writes(callers.new_session_writes, EntryKind.SESSION)
         if callers.new_reads:
             self._start_reads()
-        if self.leases is not None:
-            self.leases.grant()
 
     def _start_writes(self, calls: list[Call], kind: EntryKind) -> None:
         """Propose new writes of one kind, as one batch if they fit into a message.
 
         A call stays in `calls` until it is proposed, so that it still gets an answer if the node loop ends meanwhile.
         """
-        if self.leases is not None:
-            self.leases.note_commands(calls)
+        self._extension.on_writes(calls)
         if self._raft.role is not Role.LEADER:
-            self._redirect(_take(calls, len(calls)))
+            self.redirect(_take(calls, len(calls)))
             return
         if self._watchdog.apply_error:
             calls[:] = self._fail_if_app_is_stuck(calls)
@@ -198,8 +188,7 @@ class CallHandler:
         if kind is EntryKind.SESSION and not self.levels.level:
             calls[:] = self._readable_by_members(calls, self._callers.large_writes)
         calls[:] = self._disk.fitting(self._raft, calls)
-        if self.leases is not None:
-            calls[:] = [admitted for call in calls for admitted in self.leases.admit(call)]
+        calls[:] = self._extension.before_append(calls)
         size_bytes = position = 0
         command_bytes_max = self._transport.command_bytes_max
         for call in calls[:]:
@@ -269,6 +258,10 @@ class CallHandler:
         """Append an entry without an effect, if this node leads: no session has the name 0."""
         self._propose_own(EntryKind.SESSION, sessions.close_session_command(0))
 
+    def propose_in_sessions(self, calls: list[Call]) -> None:
+        """Append writes of sessions that have passed all checks before."""
+        self._propose(calls, EntryKind.SESSION)
+
     def _propose_own(self, kind: EntryKind, command: bytes) -> int:
         """Append an entry that no caller has requested. Return its index, or 0 if Raft refused it."""
         before = self._raft.log.last_entry.index
@@ -335,7 +328,7 @@ class CallHandler:
         if self._raft.role is not Role.LEADER:
             if not self._watchdog.apply_error:
                 calls = self.follower_reads.take(calls)
-            self._redirect(calls)
+            self.redirect(calls)
             if any(call.lease_path is LeasePath.ASKED for call in calls):
                 self.follower_reads.ask_commit_index()
             return
@@ -379,7 +372,7 @@ class CallHandler:
         fail(impatient, ProposalDropped(f"the app of {self._raft.id} makes no progress: {self._watchdog.apply_error}"))
         return patient
 
-    def _redirect(self, calls: list[Call]) -> None:
+    def redirect(self, calls: list[Call]) -> None:
         """Forward calls to the leader; a call is forwarded only once.
 
         If no leader is known, park the calls that may wait for one, and fail the others.
@@ -456,8 +449,7 @@ class CallHandler:
     def _proposal_accepted(self, effect: ProposalAccepted) -> None:
         if calls := self._callers.proposed.pop(effect.token):
             self._callers.writes.add(effect.term, effect.first_index, calls)
-            if self.leases is not None:
-                self.leases.appended(calls, effect.first_index)
+            self._extension.after_append(calls, effect.first_index)
         last_index = effect.first_index + effect.count - 1
         if (timings := self._driver.timings) is not None:
             timings.commit.begin(last_index)
@@ -467,7 +459,7 @@ class CallHandler:
     def _proposal_refused(self, effect: ProposalRefused) -> None:
         calls = self._callers.proposed.pop(effect.token)
         if effect.reason is RefusalReason.NOT_LEADER:
-            self._redirect(calls)
+            self.redirect(calls)
         elif effect.reason is RefusalReason.TRANSFERRING:
             waiting = [call for call in calls if call.wait_for_leader and not call.forwarded]
             self._callers.parked += waiting  # the next tick sends them to the new leader
@@ -549,21 +541,19 @@ class CallHandler:
         if self._raft.role is Role.LEADER:
             self.topic_waits.take(call)
         else:
-            self._redirect([call])
+            self.redirect([call])
 
     def take_lease_call(self, call: Call) -> None:
-        """Handle a call for the write lease of a database."""
+        """Pass a LEASE call to the app's extension, if the access rules permit it."""
         rules = self._key_authorizer.rules()
-        if self.leases is None:
-            fail([call], Rejected("the app of this node has no databases"))
-        elif rules is not None and (refusal := self._key_authorizer.refusal(rules, call)) is not None:
+        if rules is not None and (refusal := self._key_authorizer.refusal(rules, call)) is not None:
             fail([call], refusal)
-        else:
-            self.leases.take(call)
+        elif not self._extension.on_call(call):
+            fail([call], Rejected("the app of this node grants no leases"))
 
     def _read_refused(self, effect: ReadRefused) -> None:
         for token in effect.tokens:
-            self._redirect(self._callers.reads.take(token))
+            self.redirect(self._callers.reads.take(token))
             if self._driver.timings is not None:
                 self._driver.timings.reads.pop(token, None)
 

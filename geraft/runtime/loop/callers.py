@@ -208,7 +208,7 @@ class WaitingCallers:
     wait until this leader has applied all access rules.
     unprocessed: items that were taken from the inbox and are not handled yet.
     awaiting_topics: calls that wait in TopicWaits for a topic to be notified, by their id().
-    awaiting_lease: the calls of each writer of a database that this node knows (pages/leases/). A list may be empty.
+    awaiting_lease: the calls that the app's extension holds, as LoopView.held_calls. A list may be empty.
     """
 
     writes: PendingWrites = field(default_factory=PendingWrites, metadata=MAYBE_APPLIED)

@@ -6,6 +6,7 @@ from geraft import signals
 from geraft.common.logs import Logger
 from geraft.core.effects import Apply, Committed, LeaderChanged, PeersChanged, RemovedFromCluster, Send
 from geraft.runtime.applying.applier import Applier, ApplyWork
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.loop.call_handler import CallHandler
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
@@ -78,6 +79,7 @@ class PeerHandler:
         calls: CallHandler,
         readiness: Readiness,
         raft_signals: RaftSignals,
+        extension: NodeExtension,
         label: str,
     ) -> None:
         self._raft = driver.raft
@@ -87,6 +89,7 @@ class PeerHandler:
         self._levels = calls.levels
         self._readiness = readiness
         self._raft_signals = raft_signals
+        self._extension = extension
         self._label = label
         driver.add_handlers(
             {
@@ -105,8 +108,7 @@ class PeerHandler:
     def _leader_changed(self, effect: LeaderChanged) -> None:
         self._readiness.leader_changed()
         self._calls.topic_waits.reset()
-        if self._calls.leases is not None:
-            self._calls.leases.leader_changed()
+        self._extension.on_leader_change()
         self._levels.became_leader = effect.leader == self._raft.id
         self._raft_signals.leader_changed(effect)
         if effect.leader or self._raft.is_removed:  # a removed node never learns of a leader

@@ -25,6 +25,7 @@ from geraft.core.messages import RequestVote
 from geraft.errors import GeraftError
 from geraft.replicated.encoding import EntryVerdict
 from geraft.runtime.applying.applier import Applier
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.loop.admin_requests import AdminRequestHandler
 from geraft.runtime.loop.call_handler import CallHandler
 from geraft.runtime.loop.callers import LeaderRequest, WaitingCallers
@@ -77,6 +78,7 @@ class NodeLoop:
         monitor: ConditionMonitor,
         ticks: TickSchedule,
         applier: Applier,
+        extension: NodeExtension,
     ) -> None:
         self.driver = driver
         self.callers = callers
@@ -90,6 +92,7 @@ class NodeLoop:
         self._monitor = monitor
         self._ticks = ticks
         self._applier = applier
+        self._extension = extension
         self._ticked = False  # whether the current turn had a tick
         self._quiesce_offers: dict[str, QuiesceOffer] = {}  # of the current turn, the last one of each sender
         self._swept_at = driver.clock()
@@ -154,6 +157,7 @@ class NodeLoop:
                     if kind is Applied:
                         calls.run_ready_reads()
             calls.start()
+            extension_awaits_app = self._extension.after_turn()
             leader = raft.leadership
             if leader is not None and leader.reads_confirming and ticks.expected_at > now + SOON_SECONDS:
                 ticks.end_idle_pause()  # the tick asks more followers if the first ones do not answer
@@ -164,7 +168,7 @@ class NodeLoop:
                 or raft.app.handed_index < raft.commit_index
                 or calls.holds_client_writes
                 or calls.levels.awaits_birth
-                or (calls.leases is not None and calls.leases.awaits_app)
+                or extension_awaits_app
             )
             self._applier.allow_rest(
                 raft.role is Role.FOLLOWER
@@ -195,8 +199,7 @@ class NodeLoop:
             self.calls.sweep()
         self.calls.levels.tick()
         self.calls.lease_reads.tick()
-        if self.calls.leases is not None:
-            self.calls.leases.tick()
+        self._extension.on_tick()
         self._monitor.look()
         self._ticked = True
 

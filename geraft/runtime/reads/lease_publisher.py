@@ -41,14 +41,13 @@ class LeasePublisher:
     """Keeps `view` and the lease memory up to date. Use it on the hub, unless a method states otherwise.
 
     path: the path of the lease file; "" if the store has none.
-    may_change_databases: a function that returns whether the command of an entry may change a database. None for
-    an app without databases, whose reads pass no entries.
+    may_change_files: as in NodeExtension. Without that function, no read passes an entry.
     """
 
-    def __init__(self, raft: Raft, path: str, may_change_databases: Callable[[bytes], bool] | None, label: str) -> None:
+    def __init__(self, raft: Raft, path: str, may_change_files: Callable[[bytes], bool] | None, label: str) -> None:
         self._raft = raft
         self._path = path
-        self._may_change_databases = may_change_databases
+        self._may_change_files = may_change_files
         self._label = label
         self.view = NO_LEASE
         """It is replaced as a whole, so any thread may read it."""
@@ -92,8 +91,8 @@ class LeasePublisher:
         read_index = read_leases.read_index(raft)
         view = ReadLeaseView(until_seconds, read_index, self._tail(read_index))
         if self._memory is not None:
-            database_index = self._database_index(view.read_index)
-            record = LeaseRecord(until_seconds, self._run, database_index, raft.commit_index, view.read_index)
+            files_index = self._files_index(view.read_index)
+            record = LeaseRecord(until_seconds, self._run, files_index, raft.commit_index, view.read_index)
             if record != self._written:
                 self._memory.write(record)
                 self._written = record
@@ -109,7 +108,7 @@ class LeasePublisher:
     def _tail(self, read_index: int) -> LogTail | None:
         """Return the last entries up to read_index; None if the app has them all, or if no read may pass them."""
         raft, view = self._raft, self.view
-        if read_index <= raft.last_applied or self._may_change_databases is None:
+        if read_index <= raft.last_applied or self._may_change_files is None:
             return None
         if view.tail is not None and view.read_index == read_index:
             return view.tail
@@ -121,12 +120,12 @@ class LeasePublisher:
         batches = raft.log.cached(before_index + 1, read_index, INDEX_MAX)
         return LogTail(batches, self._run) if batches else None
 
-    def _database_index(self, read_index: int) -> int:
-        """Return the last entry up to read_index that may change a database, or a later one.
+    def _files_index(self, read_index: int) -> int:
+        """Return the last entry up to read_index that may change the app's own files, or a later one.
 
-        So queries of databases need not wait for writes to caches and other structures.
+        So the processes that read these files need not wait for writes to the app's other state.
         """
-        may_change, examined_index = self._may_change_databases, self.view.read_index
+        may_change, examined_index = self._may_change_files, self.view.read_index
         if may_change is None or self._written is None or read_index < examined_index:
             return read_index
         index = self._written.database_index

@@ -18,7 +18,7 @@ PENDING_BYTES_MAX = 256 * 1024
 """Number and size of the entries that a read may pass. To examine more would take longer than to ask the leader."""
 
 ReadPast = Callable[[bytes, PendingEntries], bytes | None]
-"""The type of AppDatabases._geraft_read_past."""
+"""The type of NodeExtension.read_past."""
 
 
 class LogTail:

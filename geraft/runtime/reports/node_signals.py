@@ -191,6 +191,8 @@ class ConditionMonitor:
 
     At each tick it checks the app, the disk, followers that catch up, slow holders of read leases, a snapshot that is
     being fetched, stalls of the process and blocked receivers of signals. For the node loop only.
+
+    free_space: a callback that is called with each measurement of the disk.
     """
 
     def __init__(
@@ -204,6 +206,7 @@ class ConditionMonitor:
         snapshots: SnapshotHandler,
         stalls: StallHistory,
         disk: DiskReserve,
+        free_space: Callable[[], None],
         label: str,
     ) -> None:
         self._driver = driver
@@ -216,14 +219,13 @@ class ConditionMonitor:
         self._snapshots = snapshots
         self._stalls = stalls
         self._disk = disk
+        self._free_space = free_space
         self._label = label
         self.lease_requested = False
         """Whether a caller has asked for the remaining time of the exclusive lease. Any thread may set this.
 
         The caller is expected to ask again, so the leader keeps its lease alive from then on.
         """
-        self.disk_chores: list[Callable[[], None]] = []
-        """Callbacks that are called with each measurement of the disk."""
         self.recent_commits = RecentCommits()
         self._health = ProcessHealth()
         self._behind: set[str] = set()  # followers that lag
@@ -253,8 +255,7 @@ class ConditionMonitor:
             self._check_disk(since)
         if self._disk.is_due(self._driver.clock()):
             self._log_writer.queue.put(Routine(self._disk.measure))
-            for chore in self.disk_chores:
-                chore()
+            self._free_space()
         self._check_process()
         leader = self._raft.leadership
         self._dispatcher.serve_late_receivers(is_lease_guaranteed=leader is not None and leader.exclusive_lease_in_use)

@@ -207,10 +207,9 @@ class StatusReporter:
         not_ready_reason = parts.readiness.not_ready_reason
         if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):
             explanation += f"; is not ready: {not_ready_reason}"  # the explanation already has the other reasons
-        databases = parts.extras.database_statuses()
         space = parts.disk.space
-        state_bytes = max(sum(one.size_bytes for one in databases), newest.size_bytes if newest is not None else 0)
-        refers_to_files = newest is not None and parts.extras.shared_bytes(newest.index) > 0
+        state_bytes = max(parts.extension.file_bytes(), newest.size_bytes if newest is not None else 0)
+        refers_to_files = newest is not None and parts.extension.shared_bytes(newest.index) > 0
         if disk_warning := explain_disk(parts.disk.report, state_bytes, refers_to_files=refers_to_files):
             explanation += f"; {disk_warning}"
         if parts.user_class is not None and (variables_warning := parts.user_class.describe_variables()):
@@ -219,7 +218,7 @@ class StatusReporter:
         # The core learns of applied entries only after their callers. This index is read before the other indexes, so
         # that they cover it: CostlyEntries relies on that.
         last_applied = max(raft.last_applied, parts.applier.applied_index)
-        return NodeStatus(
+        status = NodeStatus(
             id=raft.id,
             address=self._life.address,
             cluster_id=parts.identity.cluster_id,
@@ -249,7 +248,6 @@ class StatusReporter:
             hub_stalls=parts.stalls.count,
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
-            databases=tuple(map(leases.describe, databases)) if (leases := parts.calls.leases) else (),
             app=_name_of(parts.app, parts.user_class),
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,
@@ -279,6 +277,7 @@ class StatusReporter:
             clock_ahead_seconds=leader.clock.clock_ahead_seconds(raft.id) if leader is not None else 0.0,
             date_ahead_seconds=max(leader.clock.ahead_us(raft.now), 0) / 1e6 if leader is not None else 0.0,
         )
+        return parts.extension.on_status(status)
 
     def _fetch_error(self) -> str:
         """Why the snapshot that this node needs could not be fetched; "" if there is no such error."""
@@ -358,7 +357,7 @@ def membership_of(raft: Raft) -> str:
 def explain_disk(disk: DiskReport, state_bytes: int, *, refers_to_files: bool = False) -> str:
     """Return a warning if the disk lacks room for three reserves, the next snapshot and the log until then; else "".
 
-    refers_to_files: whether snapshots refer to the files of databases. The room is then needed to fetch one.
+    refers_to_files: whether snapshots refer to the app's own files. The room is then needed to fetch one.
     """
     needed_bytes = max(state_bytes if refers_to_files else 2 * state_bytes, disk.planned_bytes + state_bytes // 2)
     if not disk.reserve_bytes or disk.free_bytes >= 3 * disk.reserve_bytes + needed_bytes:

@@ -13,7 +13,6 @@ from geraft.common.logs import Logger
 from geraft.core.compaction import describe_created
 from geraft.core.effects import RecordSnapshot
 from geraft.core.events import SnapshotCreated
-from geraft.runtime.snapshots.snapshot_catalogue import measure_snapshot
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, fail, finish
 
@@ -38,7 +37,7 @@ def make_last_snapshot(parts: NodeComponents) -> None:
         if store is None or not parts.store_opener.is_open:
             return
         store()
-        size_bytes, checksum = measure_snapshot(parts.app, index)
+        size_bytes, checksum = catalogue.measure(index)
     except Exception as error:
         log.warning("%s stops without a snapshot, so its next start applies the log again: %s", parts.label, error)
         return

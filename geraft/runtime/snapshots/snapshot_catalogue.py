@@ -15,7 +15,7 @@ from geraft.common.logs import Logger
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageForeign
-from geraft.replicated.app_extras import extras_of
+from geraft.runtime.extension import NodeExtension
 from geraft.storage.base import StoredState
 from geraft.threads.native import native_lock, start_native_thread
 from geraft.threads.queues import CooperativeLock
@@ -44,12 +44,14 @@ class SnapshotCatalogue:
     def __init__(
         self,
         app: RaftApp,
+        extension: NodeExtension,
         *,
         forget: Callable[[int], None],
         found_damaged: Callable[[Snapshot, Exception], None],
         failed: Callable[[int, Exception], None],
     ) -> None:
         self._app = app
+        self._extension = extension
         self._forget = forget
         self._found_damaged = found_damaged
         self._report_failure = failed
@@ -112,6 +114,10 @@ class SnapshotCatalogue:
 
     def _may_be_recorded(self, index: int) -> bool:
         return index in self.unrecorded or self._arriving[index] > 0
+
+    def measure(self, index: int) -> tuple[int, int]:
+        """Return the size in bytes and the CRC-32 of a snapshot, as a follower receives it. Blocks."""
+        return self._extension.measure_snapshot(index) or measure(self._app.open_snapshot(index))
 
     # Changes
 
@@ -260,7 +266,7 @@ class SnapshotCatalogue:
         self.collect()
 
     def _check(self, snapshot: Snapshot) -> None:
-        _compare(snapshot, *measure_snapshot(self._app, snapshot.index))
+        _compare(snapshot, *self.measure(snapshot.index))
 
     def _mark_damaged(self, snapshot: Snapshot, error: Exception) -> None:
         """Mark a snapshot as damaged, so that the one before it is used.
@@ -347,11 +353,6 @@ def _compare(snapshot: Snapshot, size_bytes: int, checksum: int) -> None:
             f"snapshot {snapshot.index} has {size_bytes} bytes with checksum {checksum:08x}, but its record says"
             f" {snapshot.size_bytes} with {snapshot.checksum:08x}"
         )
-
-
-def measure_snapshot(app: RaftApp, index: int) -> tuple[int, int]:
-    """Size in bytes and CRC-32 of a snapshot, as a follower receives it."""
-    return extras_of(app).measure_snapshot(index) or measure(app.open_snapshot(index))
 
 
 def measure(chunks: Iterator[bytes]) -> tuple[int, int]:

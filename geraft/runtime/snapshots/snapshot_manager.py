@@ -19,15 +19,15 @@ from geraft.common.logs import Logger
 from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDamaged
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
-from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState, commands_for_app
 from geraft.runtime.applying.applier import AppliedStateRequest, Applier
 from geraft.runtime.applying.callbacks import SnapshotMaker
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
-from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue, measure_snapshot
+from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.pool import ThreadPool
@@ -160,6 +160,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def __init__(
         self,
         app: RaftApp,
+        extension: NodeExtension,
         storage: RaftStorage,
         applier: Applier,
         log_writer: LogWriter,
@@ -171,8 +172,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     ) -> None:
         super().__init__("geraft snapshots", on_crash, pool)
         self._app = app
-        self._prepare_snapshot = extras_of(app).prepare_snapshot
-        self._shared_bytes = extras_of(app).shared_bytes
+        self._extension = extension
         self._storage = storage
         self._applier = applier
         self._log_writer = log_writer
@@ -180,7 +180,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._events = events
         self._dispatcher = dispatcher
         self.catalogue = SnapshotCatalogue(
-            app, forget=self._forget, found_damaged=self._found_damaged, failed=self._report_failure
+            app, extension, forget=self._forget, found_damaged=self._found_damaged, failed=self._report_failure
         )
         self.reading = self.catalogue.reading
         self.recover = self.catalogue.recover
@@ -207,6 +207,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def newest(self) -> Snapshot | None:
         """The newest snapshot that is not known to be damaged."""
         return self.catalogue.newest
+
+    @property
+    def newest_index(self) -> int:
+        """The index of that snapshot; 0 if there is none."""
+        return self.catalogue.newest_index
 
     @property
     def lacks_newest(self) -> bool:
@@ -249,7 +254,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         With this rule, the node writes no more bytes for snapshots than for the log.
         """
         newest = self.newest
-        written_bytes = newest.size_bytes - self._shared_bytes(newest.index) if newest is not None else 0
+        written_bytes = newest.size_bytes - self._extension.shared_bytes(newest.index) if newest is not None else 0
         size_bytes = max(self._log_bytes_min, written_bytes)
         self._due_bytes = size_bytes * 2.0**self._failures if self._log_bytes_min else math.inf
 
@@ -414,7 +419,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 self._postponed.append(take_state)
         if is_storing:
             return True
-        if self._prepare_snapshot():
+        if self._extension.before_snapshot():
             return False
         self.queue.put(partial(self._ask_again, take_state))
         return True
@@ -532,7 +537,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         lose its state.
         """
         try:
-            size_bytes, checksum = measure_snapshot(self._app, index)
+            size_bytes, checksum = self.catalogue.measure(index)
             if by_growth and size_bytes == 0:
                 raise NotImplementedError("its snapshot is empty")
         except Exception as error:

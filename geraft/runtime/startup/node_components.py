@@ -15,7 +15,6 @@ import random
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import cast
 
 from geraft import signals
 from geraft.app import RaftApp
@@ -24,13 +23,12 @@ from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
 from geraft.core.entries import to_microseconds
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
-from geraft.replicated.app_extras import extras_of
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_access
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
 from geraft.runtime.clock_anchor import ClockAnchorFile
 from geraft.runtime.disk_reserve import DiskReserve
-from geraft.runtime.file_care import FileCare
+from geraft.runtime.extension import extension_of
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.log_io import LogReader, LogWriter
 from geraft.runtime.loop.admin_requests import AdminRequestHandler
@@ -43,11 +41,11 @@ from geraft.runtime.loop.quiescence import Quiescence, QuiescenceTransport
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver, log_from
 from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.loop.tick_schedule import TickSchedule
+from geraft.runtime.node_view import LoopView, NodeView
 from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reads.feeds import AppliedLog
 from geraft.runtime.reads.lease_publisher import LeasePublisher, end_earlier_lease
 from geraft.runtime.reads.lease_reads import LeaseReads
-from geraft.runtime.reads.passing_reads import ReadPast
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.measurements import TraceSpans
 from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals, StallReporter
@@ -118,8 +116,8 @@ class NodeComponents:
         label: str = "",
     ) -> None:
         self.app = app
-        self.extras = extras_of(app)
-        self.user_class = self.extras.user_class
+        self.extension = extension = extension_of(app)
+        self.user_class = extension.user_class
         self.storage = storage
         self.label = label
         self.entry = EntryState()
@@ -131,7 +129,7 @@ class NodeComponents:
         self.stall_reporter = StallReporter(self.stalls, dispatcher, clock)
         self.dispatcher = dispatcher
         self.events = events = self.events_kind()
-        self.disk = DiskReserve(self.extras, storage.path, settings.disk_reserve_bytes, label)
+        self.disk = DiskReserve(extension, storage.path, settings.disk_reserve_bytes, label)
         self.log_writer = LogWriter(
             storage,
             events.persisted,
@@ -150,6 +148,7 @@ class NodeComponents:
             retry_seconds=settings.apply_retry_seconds,
             retry_max_seconds=settings.apply_retry_max_seconds,
             on_crash=on_crash,
+            extension=extension,
             disk_reserve=self.disk,
             pool=app_pool,
             label=label,
@@ -158,7 +157,16 @@ class NodeComponents:
             applier, events.put_without_waking, settings.feed_log_bytes_max, self.disk
         )
         self.snapshot_manager = self.snapshot_manager_kind(
-            app, storage, applier, self.log_writer, self.feed_retention, events, dispatcher, on_crash, app_pool
+            app,
+            extension,
+            storage,
+            applier,
+            self.log_writer,
+            self.feed_retention,
+            events,
+            dispatcher,
+            on_crash,
+            app_pool,
         )
         self.snapshot_manager.tune(settings.compaction_log_bytes)
         self.applied_log = AppliedLog(applier, storage, self.snapshot_manager, lambda: self.raft.durable_index)
@@ -176,15 +184,10 @@ class NodeComponents:
     def recover_app(self, state: StoredState) -> Snapshot | None:
         """Restore the app, as restore_app does. On the applier's thread."""
         self._end_earlier_lease()
-        return restore_app(state, self.storage, self.extras, self.applier, self.snapshot_manager)
+        return restore_app(state, self.storage, self.extension, self.applier, self.snapshot_manager)
 
     def _end_earlier_lease(self) -> None:
         end_earlier_lease(self.storage.lease_path)
-
-    def _find_read_past(self) -> ReadPast | None:
-        """Return the app's function for reads that pass entries. A wrapper has none, as it may change any call."""
-        databases, app = self.extras.databases, cast(object, self.app)
-        return databases._geraft_read_past if databases is not None and databases is app else None
 
     # The core and the node loop
 
@@ -251,6 +254,7 @@ class NodeComponents:
         inbox = self.inbox
         events = self.events
         dispatcher = self.dispatcher
+        extension = self.extension
         applier = self.applier
         log_writer = self.log_writer
         snapshot_manager = self.snapshot_manager
@@ -268,24 +272,17 @@ class NodeComponents:
             driver, callers, applier, snapshot_manager, apply_stuck_seconds=settings.apply_stuck_seconds, label=label
         )
         self.readiness = readiness = Readiness(driver, transport, watchdog, applier, readiness_changed)
-        self.monitor = ConditionMonitor(
-            driver, dispatcher, watchdog, readiness, applier, log_writer, snapshots, self.stalls, self.disk, label
-        )
 
-        make_leases = may_change_databases = None
-        if self.extras.databases is not None:
-            may_change_databases = self.extras.databases._geraft_may_change_databases
-            make_leases = partial(self.extras.databases._geraft_write_leases, lambda: applier.cluster_state.sessions)
         self.lease_reads = LeaseReads(
             driver,
             callers,
-            self.publisher_kind(self.raft, self.storage.lease_path, may_change_databases, label),
+            self.publisher_kind(self.raft, self.storage.lease_path, extension.may_change_files, label),
             inbox,
             applier,
             self.readers,
             # A group that may quiesce has no regular heartbeats, which would renew its leases.
             is_allowed=lambda: applier.cluster_state.feature_level >= READ_LEASE_LEVEL and not ticks.may_quiesce,
-            read_past=self._find_read_past(),
+            read_past=extension.read_past,
         )
         self.calls = calls = CallHandler(
             driver,
@@ -306,11 +303,23 @@ class NodeComponents:
             applied_birth=lambda: applier.cluster_state.birth_in(self.identity.cluster_id),
             level_allowed=settings.level_allowed,
             followers_read=settings.followers_read,
-            make_leases=make_leases,
+            extension=extension,
             label=label,
         )
-        reclaimer = SpaceReclaimer(self.disk, snapshot_manager, self.extras, calls.propose_nothing, self.clock)
-        self.monitor.disk_chores.append(reclaimer.free_space)
+        reclaimer = SpaceReclaimer(self.disk, snapshot_manager, extension, calls.propose_nothing, self.clock)
+        self.monitor = ConditionMonitor(
+            driver,
+            dispatcher,
+            watchdog,
+            readiness,
+            applier,
+            log_writer,
+            snapshots,
+            self.stalls,
+            self.disk,
+            reclaimer.free_space,
+            label,
+        )
         admin_requests = AdminRequestHandler(
             driver,
             callers,
@@ -324,7 +333,7 @@ class NodeComponents:
 
         # Like the handlers above, these register with the driver for their kinds of effects.
         CommitHandler(driver, callers, applier, ticks, dispatcher, committing, applying)
-        PeerHandler(driver, callers, transport, calls, readiness, self.raft_signals, label)
+        PeerHandler(driver, callers, transport, calls, readiness, self.raft_signals, extension, label)
         driver.add_handlers(
             {
                 Persist: partial(self._anchor.persist, self.raft),
@@ -345,18 +354,37 @@ class NodeComponents:
             calls.topic_waits,
             applying,
         )
-        cluster = cluster_access(self.raft, events, transport)
-        applier.connect(self.applier_events, snapshot_manager, cluster)
-        if (databases := self.extras.databases) is not None:
-            self.monitor.disk_chores.append(FileCare(databases, applier, snapshot_manager, self.disk, label).look_soon)
-            databases._geraft_allow_references(self.app, cluster.count_voters)
-            databases._geraft_use_wall_clock(self._wall_clock)
+        applier.connect(self.applier_events, snapshot_manager, cluster_access(self.raft, events, transport))
         log_writer.connect(transport)
 
         self.compactor = PeriodicFold(settings.compaction_interval_seconds, snapshot_manager.fold, self.clock())
         self.loop = NodeLoop(
-            driver, events, callers, calls, admin_requests, snapshots, self.monitor, ticks, self.applier
+            driver, events, callers, calls, admin_requests, snapshots, self.monitor, ticks, applier, extension
         )
+        self._loop_view = LoopView(
+            lambda: applier.cluster_state.sessions,
+            driver,
+            callers,
+            inbox,
+            transport,
+            calls.levels,
+            calls.redirect,
+            calls.propose_in_sessions,
+        )
+
+    def start_extension(self) -> None:
+        """Give the app's extension its view of the node. On the applier's thread, after connect()."""
+        view = NodeView(
+            label=self.label,
+            snapshots_path=self.storage.snapshots_path,
+            raft=self._loop_view.raft,
+            loop=self._loop_view,
+            applier=self.applier,
+            snapshots=self.snapshot_manager,
+            wall_clock=self._wall_clock,
+            disk_reserve_bytes=lambda: self.disk.wanted_bytes,
+        )
+        self.extension.on_start(view)
 
     def enable_quiescence(
         self,

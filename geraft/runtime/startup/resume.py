@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
 
 from geraft.app import RaftApp, overrides_state_hash
 from geraft.core.entries import NO_TIME
 from geraft.core.parts.app import StateCheckMode
 from geraft.core.snapshots import Snapshot
-from geraft.errors import StorageError
-from geraft.replicated.app_extras import AppExtras
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.clock_anchor import ClockAnchorFile
 from geraft.runtime.disk_reserve import DiskReserve
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.log_io import read_log
 from geraft.runtime.loop.raft_driver import time_of_last_entry
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
@@ -51,39 +50,22 @@ class StoreOpener:
 
 
 def restore_app(
-    state: StoredState, storage: RaftStorage, extras: AppExtras, applier: Applier, snapshot_manager: SnapshotManager
+    state: StoredState,
+    storage: RaftStorage,
+    extension: NodeExtension,
+    applier: Applier,
+    snapshot_manager: SnapshotManager,
 ) -> Snapshot | None:
     """Restore the app from its own disk, or else from the newest readable snapshot. On the applier's thread.
 
     Return the newest snapshot that is not newer than the restored state.
     """
-    if extras.databases is not None:
-        extras.databases._geraft_open_files(partial(_read_command, storage, state))
+    skipped = extension.before_restore(state, partial(read_log, storage))
     if applier.resume_from_app_disk(state):
         return snapshot_manager.keep(state)
-    snapshot = snapshot_manager.recover(state, _snapshots_to_skip(state, storage, extras))
+    snapshot = snapshot_manager.recover(state, skipped)
     applier.resume_from_snapshot(snapshot)
     return snapshot
-
-
-def _snapshots_to_skip(state: StoredState, storage: RaftStorage, extras: AppExtras) -> Mapping[int, StorageError]:
-    """Return the errors of the snapshots whose damaged pages the node rebuilds from an earlier state, by index."""
-    if extras.databases is None or state.identity is None or not state.configurations:
-        return {}
-    # The voters that a recovery has named have no store yet, so they can't help.
-    voters = state.configurations[-1][1].voters
-    has_other_voters = any(voter.store_id and voter.id != state.identity.node_id for voter in voters)
-    if has_other_voters and extras.user_class is not None and extras.user_class.has_user_code:
-        return {}  # the class may have been edited since the older snapshot, so the node fetches the state instead
-    return extras.databases._geraft_snapshots_to_skip(state, partial(read_log, storage), reads_all=not has_other_voters)
-
-
-def _read_command(storage: RaftStorage, state: StoredState, index: int) -> bytes:
-    """Return the command of an entry in the store; b"" if the store has no such entry."""
-    if not state.base.index < index <= state.last_entry.index:
-        return b""
-    batch = read_log(storage, index, index, 1)[0]
-    return batch.commands[index - batch.first_index]
 
 
 def usable_snapshots(state: StoredState, restored: Snapshot | None) -> list[Snapshot]:

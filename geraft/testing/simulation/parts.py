@@ -26,7 +26,7 @@ from geraft.runtime.applying.applier_events import NodeApplierEvents
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.raft_driver import PeerTransport
 from geraft.runtime.reads.lease_publisher import NO_LEASE, LeasePublisher
-from geraft.runtime.reads.passing_reads import PassingReads, ReadPast
+from geraft.runtime.reads.passing_reads import PassingReads
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshots.snapshot_catalogue import WRONG_STATE
@@ -270,7 +270,6 @@ class CheckedPublisher(LeasePublisher):
     def connect(self, file: SimulatedLeaseFile, leases: PublishedLeases) -> None:
         self._simulated_file = file
         self._leases = leases
-        self._may_change_databases = may_change_database
         self._shown = 0, NO_ENTRY  # the last run, and the last entry of the log in it
 
     def start_sharing(self) -> None:
@@ -424,6 +423,8 @@ class SimulatedParts(NodeComponents):
         )
         self.events.server = self.readers.server = self.applier.server = self.snapshot_manager.server = server
         self.applier.referee = referee
+        self.extension.read_past = self.registers.read_past
+        self.extension.may_change_files = may_change_database
         self._write_due_at: float | None = None
         self._applying = False
         self._fetch_held: FetchWork | None = None
@@ -442,9 +443,6 @@ class SimulatedParts(NodeComponents):
         self.dispatcher.committed_index = self.applied_index
         return snapshot
 
-    def _find_read_past(self) -> ReadPast:
-        return self.registers.read_past
-
     def _end_earlier_lease(self) -> None:
         self._server.lease_file.write(None)
 
@@ -456,6 +454,7 @@ class SimulatedParts(NodeComponents):
             why_refused=lambda peer: "",
             readiness_changed=lambda reason: None,
         )
+        self.start_extension()
         self.applier_events.server = self._server
         self.applier_events.on_installed = self._installed
         publisher = self.lease_reads.publisher

@@ -1,0 +1,142 @@
+"""DatabasesExtension: what a node does for the databases of geraft.db beyond the methods of RaftApp."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from geraft.errors import StorageError
+from geraft.objects.app import ObjectApp
+from geraft.objects.extension import ObjectExtension
+from geraft.pages.app import DatabasesApp, may_change_databases
+from geraft.pages.fallback import ReadLog
+from geraft.pages.file_care import FileCare
+from geraft.replicated.space_needs import SpaceNeed, UpkeepRoom
+from geraft.simple import SnapshotRepository
+
+if TYPE_CHECKING:
+    from geraft.calls.requests import Call
+    from geraft.pages.leases.write_leases import WriteLeaseHandler
+    from geraft.runtime.node_view import NodeView
+    from geraft.runtime.reports.status import NodeStatus
+    from geraft.storage.base import StoredState
+
+
+def with_databases(app: ObjectApp, repository: SnapshotRepository | None) -> DatabasesApp:
+    """Return the RaftApp that runs the structures together with databases. to_raft_app() calls this for Structures."""
+    return DatabasesApp(app, repository, DatabasesExtension)
+
+
+class DatabasesExtension(ObjectExtension):
+    """Adds write leases and the care of files to the extension of the structures. NodeExtension documents the hooks.
+
+    outer: the app that the node runs. If that is a wrapper, it may change any call and the bytes of snapshots. Its
+    reads therefore pass no entries, and its snapshots refer to no files.
+    """
+
+    _leases: WriteLeaseHandler
+
+    def __init__(self, app: DatabasesApp, outer: object) -> None:
+        super().__init__(app.app.user_class)
+        self._app = app
+        self._is_wrapped = outer is not app
+        self._file_care: FileCare | None = None
+        self.read_past = None if self._is_wrapped else app.read_past
+        self.may_change_files = may_change_databases
+
+    # Start and stop
+
+    def before_restore(self, state: StoredState, read_log: ReadLog) -> Mapping[int, StorageError]:
+        self._app.open_files(partial(_read_command, state, read_log))
+        if state.identity is None or not state.configurations:
+            return {}
+        # The voters that a recovery has named have no store yet, so they can't help.
+        voters = state.configurations[-1][1].voters
+        has_other_voters = any(voter.store_id and voter.id != state.identity.node_id for voter in voters)
+        if has_other_voters and self._checks.has_user_code:
+            return {}  # the class may have been edited since the older snapshot, so the node fetches the state instead
+        return self._app.snapshots_to_skip(state, read_log, reads_all=not has_other_voters)
+
+    def on_start(self, node: NodeView) -> None:
+        from geraft.pages.leases.write_leases import WriteLeaseHandler  # here, as only the process of a node needs it
+
+        app = self._app
+        self._leases = WriteLeaseHandler(app.state_of, node.loop)
+        if node.snapshots_path:
+            self._file_care = FileCare(app, node)
+        if not self._is_wrapped:
+            app.allow_references(node.raft.count_voters)
+        app.allow_write_behind(node.raft.has_peers)
+        app.use_wall_clock(node.wall_clock)
+
+    def on_abandon(self) -> None:
+        self._app.abandon_files()
+
+    def on_stop(self) -> None:
+        self._app.close_files()
+
+    # Applying entries
+
+    def on_idle(self) -> bool:
+        return self._app.write_behind()
+
+    def before_snapshot(self) -> bool:
+        return not self._app.is_any_ahead() and super().before_snapshot()
+
+    # Calls
+
+    def on_call(self, call: Call) -> bool:
+        self._leases.take(call)
+        return True
+
+    def on_writes(self, calls: list[Call]) -> None:
+        self._leases.note_commands(calls)
+
+    def before_append(self, calls: list[Call]) -> list[Call]:
+        return [admitted for call in calls for admitted in self._leases.admit(call)]
+
+    def after_append(self, calls: list[Call], first_index: int) -> None:
+        self._leases.appended(calls, first_index)
+
+    def after_turn(self) -> bool:
+        self._leases.grant()
+        return self._leases.awaits_app
+
+    def on_tick(self) -> None:
+        self._leases.tick()
+        if self._file_care is not None:
+            self._file_care.tick()
+
+    def on_leader_change(self) -> None:
+        self._leases.leader_changed()
+
+    # Reports and questions
+
+    def on_status(self, status: NodeStatus) -> NodeStatus:
+        databases = tuple(map(self._leases.describe, self._app.database_statuses()))
+        return replace(super().on_status(status), databases=databases)
+
+    def space_need(self, command: bytes) -> SpaceNeed:
+        return self._app.space_use.need_of(command)
+
+    def upkeep_room(self) -> UpkeepRoom:
+        return self._app.upkeep_room()
+
+    def file_bytes(self) -> int:
+        return sum(database.size_bytes for database in self._app.database_statuses())
+
+    def shared_bytes(self, index: int) -> int:
+        return self._app.kept_snapshots.shared_bytes(index)
+
+    def measure_snapshot(self, index: int) -> tuple[int, int] | None:
+        return self._app.kept_snapshots.measure(index)
+
+
+def _read_command(state: StoredState, read_log: ReadLog, index: int) -> bytes:
+    """Return the command of an entry in the log store; b"" if the store has no such entry."""
+    if not state.base.index < index <= state.last_entry.index:
+        return b""
+    batch = read_log(index, index, 1)[0]
+    return batch.commands[index - batch.first_index]

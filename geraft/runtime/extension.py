@@ -1,0 +1,166 @@
+"""NodeExtension: the one interface by which an application of geraft extends a node beyond the methods of RaftApp.
+
+It is private: users' apps do not implement it, and it may change with each release. startup/lifecycle.py has the order
+in which a node calls the hooks of its start and stop. node_view.py has what an extension may use of its node.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from geraft.app import RaftApp
+from geraft.errors import StorageCorrupt, StorageError
+from geraft.replicated.space_needs import CHANGES, SpaceNeed, UpkeepRoom
+
+if TYPE_CHECKING:  # an app that runs without a node loads neither gevent nor the core
+    from geraft.calls.requests import Call
+    from geraft.core.entries import EntryBatch
+    from geraft.replicated.pending_entries import PendingEntries
+    from geraft.replicated.user_class import UserClassApp
+    from geraft.runtime.node_view import NodeView
+    from geraft.runtime.reports.status import NodeStatus
+    from geraft.storage.base import StoredState
+
+
+class AppFilesDamaged(StorageCorrupt):
+    """The app's own files are damaged. A node replaces its state with that of another voter, if there is one."""
+
+
+class NodeExtension:
+    """The hooks that one node calls for its app. This base class extends nothing, and serves all other apps.
+
+    Tools that apply a log without a node also create an extension, but never call its on_start.
+    """
+
+    # Start and stop. On the applier's thread, unless a hook states otherwise.
+
+    def before_restore(
+        self, state: StoredState, read_log: Callable[[int, int, int], list[EntryBatch]]
+    ) -> Mapping[int, StorageError]:
+        """The log store is open, and the app has no state yet. Return the snapshots that the node must not install,
+        by index, each with the reason.
+
+        state, read_log: the state of the log store, and a function like its method `read`.
+        """
+        return {}
+
+    def on_start(self, node: NodeView) -> None:
+        """The app is restored, and the node has neither applied an entry nor sent a message."""
+
+    def on_abandon(self) -> None:
+        """The node applies no further entries. Delete no file from now on, because another process may take over the
+        directory before the applier ends. Any thread."""
+
+    def on_stop(self) -> None:
+        """The applier ends, also after a failed start. Close all files."""
+
+    # Applying entries. On the applier's thread.
+
+    def on_idle(self) -> bool:
+        """The applier has nothing to do, or has been busy for a while. Do postponed work, and return whether there is
+        more of it. After an exception, the node calls the hook again until it succeeds."""
+        return False
+
+    def before_snapshot(self) -> bool:
+        """Return whether a snapshot can begin without delaying commands. If not, do a step towards that; the node then
+        calls the hook again."""
+        return True
+
+    # Calls. In the node loop, so no hook may block.
+
+    def on_call(self, call: Call) -> bool:
+        """A call of the kind LEASE has arrived. Return whether the extension takes it, and will answer it."""
+        return False
+
+    def on_writes(self, calls: list[Call]) -> None:
+        """Writes pass this node on their way to the log. The node may still forward, delay or reject them."""
+
+    def before_append(self, calls: list[Call]) -> list[Call]:
+        """Return the writes that this leader appends in place of these. The extension answers those that it omits."""
+        return calls
+
+    def after_append(self, calls: list[Call], first_index: int) -> None:
+        """This leader has appended the writes."""
+
+    def after_turn(self) -> bool:
+        """The loop has handled all items that were waiting. Return whether each applied entry must cause a turn."""
+        return False
+
+    def on_tick(self) -> None:
+        """Time has passed. A quiescent node has no ticks."""
+
+    def on_leader_change(self) -> None:
+        """The node has learnt of another leader, or has lost its leader."""
+
+    # Reports. Any thread.
+
+    def on_status(self, status: NodeStatus) -> NodeStatus:
+        """Return the status with the app's own fields."""
+        return status
+
+    def on_stuck(self, index: int) -> str:
+        """The app hangs at the command of this entry. Return advice for an operator in case all nodes do so, or ""."""
+        return ""
+
+    # Questions about the app. They change nothing. Any thread.
+
+    def space_need(self, command: bytes) -> SpaceNeed:
+        """Return the free disk space that a command needs. This runs on the hub, so it must not decode all of it."""
+        return CHANGES
+
+    def upkeep_room(self) -> UpkeepRoom:
+        """Return the free space that the app's own files need. This may wait for the disk."""
+        return UpkeepRoom()
+
+    def file_bytes(self) -> int:
+        """Return the size of the state in the app's own files."""
+        return 0
+
+    def shared_bytes(self, index: int) -> int:
+        """Return the part of a snapshot's size that it shares with these files, and so has not written."""
+        return 0
+
+    def measure_snapshot(self, index: int) -> tuple[int, int] | None:
+        """Return the size and the CRC-32 of what open_snapshot() yields; None if the node has to read that for them."""
+        return None
+
+    read_past: Callable[[bytes, PendingEntries], bytes | None] | None = None
+    """A function that answers like process_read, and on the same threads. It returns None if a pending entry may change
+    the answer. Without it, a lease read waits for all entries."""
+
+    may_change_files: Callable[[bytes], bool] | None = None
+    """A function that returns False if the command of an entry, of any kind, certainly changes none of the files that
+    other processes read under the node's read lease. It runs on the hub."""
+
+    make_adapter: Callable[[Any, Any], RaftApp] | None = None
+    """For a SimpleRaftApp: the function (app, repository) that to_raft_app() calls in place of its own adapters."""
+
+    user_class: UserClassApp | None = None
+    """The checks of a user's class, if the app runs a replicated object."""
+
+
+class ExtendsNode(ABC):
+    """Base class of a RaftApp or SimpleRaftApp that has an extension."""
+
+    @abstractmethod
+    def _geraft_extension(self, outer: object) -> NodeExtension:
+        """Return a new extension. outer: the app that the node runs, which is this one or a wrapper of it."""
+
+
+def extension_of(app: object) -> NodeExtension:
+    """Return a new extension for a RaftApp or a SimpleRaftApp. No other code searches an app for a private name."""
+    extension = _offered_by(app, app)
+    if extension is None and isinstance(app, RaftApp):
+        # A user's own adapter has its SimpleRaftApp in this attribute, like the results of to_raft_app().
+        adapted = getattr(app, "app", None)
+        extension = None if isinstance(adapted, RaftApp) else _offered_by(adapted, app)
+    return extension or NodeExtension()
+
+
+def _offered_by(app: object, outer: object) -> NodeExtension | None:
+    # The app itself need not be an ExtendsNode: a user's wrapper may pass on all attributes of one by __getattr__.
+    offer = getattr(app, ExtendsNode._geraft_extension.__name__, None)
+    extension = offer(outer) if callable(offer) else None
+    return extension if isinstance(extension, NodeExtension) else None

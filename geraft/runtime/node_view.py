@@ -1,0 +1,173 @@
+"""NodeView: all that a NodeExtension may use of its node. It gives no access to the core, the inbox or the
+transport."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from geraft.calls.requests import Call
+from geraft.core.raft import Raft
+from geraft.core.reads import answer_follower, confirming_term
+from geraft.core.snapshots import Snapshot
+from geraft.replicated.sessions import SessionTable
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.feature_levels import FeatureLevels
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
+from geraft.threads.inbox import Inbox
+
+
+class RaftView:
+    """Read-only facts about the core. Outside of the node loop, a value may be outdated."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self.id = raft.id
+        self.store_id = raft.store_id
+
+    @property
+    def leader_id(self) -> str:
+        return self._raft.leader_id
+
+    @property
+    def is_leader(self) -> bool:
+        return self._raft.leadership is not None
+
+    @property
+    def commit_index(self) -> int:
+        return self._raft.commit_index
+
+    @property
+    def last_applied(self) -> int:
+        """The last entry that the applier has reported. The app's state is at least as new."""
+        return self._raft.last_applied
+
+    @property
+    def election_timeout_seconds(self) -> float:
+        return self._raft.settings.election_timeout_seconds
+
+    def has_peers(self) -> bool:
+        return bool(self._raft.peer_ids)
+
+    def count_voters(self) -> int:
+        return len(self._raft.configuration.voter_ids)
+
+    def elected_at(self) -> float | None:
+        """Return when this leader was elected, once it has applied all entries of earlier terms; otherwise None."""
+        leader = self._raft.leadership
+        return leader.began_at_seconds if leader is not None and self._raft.last_applied >= leader.noop_index else None
+
+    def confirming_term(self) -> int:
+        """Return this follower's term if a request of it is enough to confirm its leader; otherwise 0."""
+        return confirming_term(self._raft)
+
+    def is_confirmed_by(self, follower_id: str, store_id: str, term: int) -> bool:
+        """Return whether a follower's request with its confirming_term() proves that no later leader existed."""
+        return answer_follower(self._raft, follower_id, store_id, term).read_index > 0
+
+
+class LoopView:
+    """The means with which an extension handles calls. For the node loop only.
+
+    sessions: a function that returns the applied table of sessions, which the applier may be changing.
+    forward: a function that sends calls to the leader.
+    propose: a function that appends writes of sessions at once.
+    submit: a function that hands the loop a call, or a function to run. Any thread may use it.
+    held_calls: the calls that the extension has not answered yet, in lists under keys of its choice. They fail when
+    the node ends.
+    """
+
+    def __init__(
+        self,
+        sessions: Callable[[], SessionTable],
+        driver: RaftDriver,
+        callers: WaitingCallers,
+        inbox: Inbox,
+        transport: PeerTransport,
+        levels: FeatureLevels,
+        forward: Callable[[list[Call]], None],
+        propose: Callable[[list[Call]], None],
+    ) -> None:
+        self.raft = RaftView(driver.raft)
+        self.clock = driver.clock
+        self.sessions = sessions
+        self.forward = forward
+        self.propose = propose
+        self.submit: Callable[[Call | partial[None]], None] = inbox.put
+        self.held_calls = callers.awaiting_lease
+        self._transport = transport
+        self._levels = levels
+
+    @property
+    def command_bytes_max(self) -> int:
+        return self._transport.command_bytes_max
+
+    @property
+    def feature_level(self) -> int:
+        """The level at which an entry that is appended now will be applied."""
+        return self._levels.level
+
+    @property
+    def has_raised_level(self) -> bool:
+        """Whether this leader has raised the feature level in its term."""
+        return self._levels.raised_index > 0
+
+
+class ApplierView(Protocol):
+    """The members of applying.applier.Applier that an extension may use. That class documents them."""
+
+    @property
+    def last_whole_index(self) -> int: ...
+
+    def run_soon(self, run: Callable[[], None]) -> None: ...
+
+    def may_repair(self) -> bool: ...
+
+    def repair(self, damage: str) -> None: ...
+
+
+class SnapshotsView(Protocol):
+    """The members of snapshots.snapshot_manager.SnapshotManager that an extension may use. That class documents
+    them."""
+
+    @property
+    def newest(self) -> Snapshot | None: ...
+
+    @property
+    def newest_index(self) -> int: ...
+
+    @property
+    def is_automatic(self) -> bool: ...
+
+    @property
+    def is_storing(self) -> bool: ...
+
+    @property
+    def failures(self) -> int: ...
+
+    @property
+    def kept_log_bytes(self) -> float: ...
+
+    def make(self) -> None: ...
+
+    def run_in_background(self, run: Callable[[], None]) -> None: ...
+
+
+class NodeView(NamedTuple):
+    """What an extension gets when its node starts.
+
+    label: the node's name in log messages.
+    snapshots_path: the directory for snapshots beside the log; "" if the log is in memory.
+    wall_clock: a function that returns the Unix time in seconds.
+    disk_reserve_bytes: a function that returns the present value of Config.disk_reserve_bytes.
+    """
+
+    label: str
+    snapshots_path: str
+    raft: RaftView
+    loop: LoopView
+    applier: ApplierView
+    snapshots: SnapshotsView
+    wall_clock: Callable[[], float]
+    disk_reserve_bytes: Callable[[], int]
