@@ -14,7 +14,8 @@ import json
 import os
 import sqlite3
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,7 +24,6 @@ import click
 
 from geraft import OpenedNode, RaftNode, signals
 from geraft.common.logs import Logger
-from geraft.common.table_connection import TableConnection, writing
 from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
 from geraft.names import printable
@@ -57,6 +57,32 @@ AGAIN_SECONDS = 5.0
 """Pause before the next attempt, after the file could not be written."""
 PRUNE_SECONDS = 60.0
 """Interval at which old commands are deleted."""
+
+_SCHEMA = (
+    """CREATE TABLE IF NOT EXISTS commands (
+        cluster TEXT, generation INTEGER, entry INTEGER, term INTEGER, at TEXT, command TEXT, refused TEXT,
+        PRIMARY KEY (cluster, generation, entry)
+    )""",
+    "CREATE INDEX IF NOT EXISTS idx_commands_at ON commands (at)",
+    """CREATE TABLE IF NOT EXISTS acts (
+        cluster TEXT, generation INTEGER, entry INTEGER, term INTEGER, at TEXT, who TEXT, did TEXT,
+        PRIMARY KEY (cluster, generation, entry)
+    )""",
+    "CREATE TABLE IF NOT EXISTS gaps (cluster TEXT, up_to INTEGER, noted_at TEXT)",
+    "CREATE TABLE IF NOT EXISTS events (at TEXT, node TEXT, event TEXT, details TEXT)",
+    # sqlite-utils and Datasette find the index of a table by the text content="commands", with these quotes.
+    'CREATE VIRTUAL TABLE IF NOT EXISTS commands_fts USING FTS5 (command, content="commands")',
+    """CREATE TRIGGER IF NOT EXISTS commands_ai AFTER INSERT ON commands BEGIN
+        INSERT INTO commands_fts (rowid, command) VALUES (new.rowid, new.command);
+    END""",
+    """CREATE TRIGGER IF NOT EXISTS commands_ad AFTER DELETE ON commands BEGIN
+        INSERT INTO commands_fts (commands_fts, rowid, command) VALUES ('delete', old.rowid, old.command);
+    END""",
+    """CREATE TRIGGER IF NOT EXISTS commands_au AFTER UPDATE ON commands BEGIN
+        INSERT INTO commands_fts (commands_fts, rowid, command) VALUES ('delete', old.rowid, old.command);
+        INSERT INTO commands_fts (rowid, command) VALUES (new.rowid, new.command);
+    END""",
+)
 
 
 def _for_owner(path: str, flags: int) -> int:
@@ -126,43 +152,12 @@ class Trail:
             os.mknod(
                 self.path, 0o600
             )  # SQLite would make it world-readable. Closing a file in use would drop its locks
-        database = Database(TableConnection(self.path, timeout=BUSY_SECONDS))
+        database = Database(sqlite3.connect(self.path, timeout=BUSY_SECONDS))
         _enable_wal(database)
         if not database.table("acts").exists():
-            with writing(database.conn):
-                database.table("commands").create(
-                    {
-                        "cluster": str,
-                        "generation": int,
-                        "entry": int,
-                        "term": int,
-                        "at": str,
-                        "command": str,
-                        "refused": str,
-                    },
-                    pk=("cluster", "generation", "entry"),
-                    if_not_exists=True,
-                )
-                database.table("commands").create_index(["at"], if_not_exists=True)
-                database.table("acts").create(
-                    {
-                        "cluster": str,
-                        "generation": int,
-                        "entry": int,
-                        "term": int,
-                        "at": str,
-                        "who": str,
-                        "did": str,
-                    },
-                    pk=("cluster", "generation", "entry"),
-                    if_not_exists=True,
-                )
-                database.table("gaps").create({"cluster": str, "up_to": int, "noted_at": str}, if_not_exists=True)
-                database.table("events").create(
-                    {"at": str, "node": str, "event": str, "details": str}, if_not_exists=True
-                )
-                if database.table("commands").detect_fts() is None:
-                    database.table("commands").enable_fts(["command"], create_triggers=True)
+            with _writing(database):
+                for statement in _SCHEMA:
+                    database.execute(statement)
         return database
 
     def note(self, moment: str, node: str, event: str, details: str) -> None:
@@ -186,47 +181,58 @@ class Trail:
     def write(self, database: Database, cluster: str, batch: list[FeedItem | Compacted]) -> None:
         """Write the batch in one transaction. Rows that exist stay unchanged."""
         gaps = [item.index for item in batch if isinstance(item, Compacted)]
-        rows: dict[str, list[dict[str, Any]]] = {"commands": [], "acts": []}
+        commands, acts = [], []
         for item in batch:
             if isinstance(item, FeedItem):
-                row = {
-                    "cluster": cluster,
-                    "generation": item.time.generation,
-                    "entry": item.index,
-                    "term": item.term,
-                    "at": moment_of(item.time.wall_seconds),
-                }
+                row = (cluster, item.time.generation, item.index, item.term, moment_of(item.time.wall_seconds))
                 if isinstance(item, AdminAct):
-                    rows["acts"].append(row | {"who": item.who, "did": item.did})
+                    acts.append((*row, item.who, item.did))
                     continue
                 if is_database_request(item.command) and not _is_commit(item.command):
                     continue  # each transaction has several commands for its lease and its pages
                 refused = str(item.result) if isinstance(item.result, Exception) else None
-                command = in_words(item.command) or item.command.hex()
-                rows["commands"].append(row | {"command": command, "refused": refused})
-        with writing(database.conn):
-            for table, found in rows.items():
-                database.table(table).insert_all(found, ignore=True)
+                commands.append((*row, in_words(item.command) or item.command.hex(), refused))
+        with _writing(database):
             now = moment_of(time.time())
-            database.table("gaps").insert_all({"cluster": cluster, "up_to": index, "noted_at": now} for index in gaps)
+            _insert(database, "commands", "cluster, generation, entry, term, at, command, refused", commands)
+            _insert(database, "acts", "cluster, generation, entry, term, at, who, did", acts)
+            _insert(database, "gaps", "cluster, up_to, noted_at", [(cluster, index, now) for index in gaps])
         if time.monotonic() - self._pruned_at > PRUNE_SECONDS:
             self._pruned_at = time.monotonic()
             self.prune(database)
 
     def prune(self, database: Database) -> None:
         """Delete the commands that are too old, and the oldest ones beyond the allowed number."""
-        with writing(database.conn):
+        with _writing(database):
             if self._days:
                 oldest = moment_of((datetime.now(UTC) - timedelta(days=self._days)).timestamp())
-                database.table("commands").delete_where("at < ?", [oldest])
+                database.execute("DELETE FROM commands WHERE at < ?", [oldest])
             if self._rows_max:
-                newest = "select rowid from commands order by rowid desc limit 1 offset ?"
-                database.table("commands").delete_where(f"rowid <= ({newest})", [self._rows_max])
+                newest = "SELECT rowid FROM commands ORDER BY rowid DESC LIMIT 1 OFFSET ?"
+                database.execute(f"DELETE FROM commands WHERE rowid <= ({newest})", [self._rows_max])
 
 
 def _is_commit(command: bytes) -> bool:
     """Return whether a command of a database is a commit."""
     return command.startswith(MARK + bytes([Kind.COMMIT]))
+
+
+@contextmanager
+def _writing(database: Database) -> Iterator[None]:
+    """Run the block in one transaction that takes the write lock at its beginning.
+
+    The lock is taken early because SQLite does not let a transaction wait for it after a read. The block must write
+    with plain SQL, because the methods of tables commit in version 3 of sqlite-utils.
+    """
+    database.conn.execute("BEGIN IMMEDIATE")
+    with database.conn:
+        yield
+
+
+def _insert(database: Database, table: str, columns: str, rows: Sequence[tuple[object, ...]]) -> None:
+    """Insert the rows whose primary key is not yet in the table. The names in `columns` are separated by commas."""
+    values = ", ".join("?" for _ in columns.split(","))
+    database.conn.executemany(f"INSERT OR IGNORE INTO {table} ({columns}) VALUES ({values})", rows)
 
 
 def _enable_wal(database: Database) -> None:
