@@ -19,9 +19,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from geraft import Measurements, NodeStatus, OpenedNode, RaftNode, signals
-from geraft.common.forks import register_private_descriptor, unregister_private_descriptor
 from geraft.common.logs import Logger
-from geraft.config import from_environment, whole_number
+from geraft.config import from_environment
 from geraft.errors import GeraftError
 from geraft.threads.forked_greenlets import daemon_thread
 
@@ -360,12 +359,25 @@ class MetricsPort:
         self._port = port
         self._address = address
         self._reset()
-        os.register_at_fork(after_in_child=self._reset)
+        os.register_at_fork(after_in_child=self._after_fork)
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._nodes: set[RaftNode] = set()
         self._server: Any = None
+        self._descriptors: set[int] = set()
+        """The descriptors of the listening sockets, including that of a server which is shutting down."""
+
+    def _after_fork(self) -> None:
+        """In a forked child: close the parent's listening socket, which would keep the port in use.
+
+        The inherited socket object still uses the number of its descriptor, so a pipe that is never ready replaces it.
+        """
+        for descriptor in self._descriptors:
+            silent, _ = os.pipe()  # the write end stays open
+            os.dup2(silent, descriptor, inheritable=False)
+            os.close(silent)
+        self._reset()
 
     def connect(self) -> None:
         signals.node_started.connect(self._started)
@@ -390,7 +402,7 @@ class MetricsPort:
                     return
                 try:
                     self._server, _ = start_http_server(self._port, addr=self._address)
-                    register_private_descriptor(self._server.fileno())
+                    self._descriptors.add(self._server.fileno())
                 except OSError as error:  # usually the process that ran the node before still holds the port
                     if not has_reported:
                         log.warning("no metrics on port %d yet: %s; it is tried again", self._port, error)
@@ -404,8 +416,15 @@ class MetricsPort:
                 return
             server, self._server = self._server, None
         server.shutdown()
-        unregister_private_descriptor(server.fileno())
+        self._descriptors.discard(server.fileno())  # before the close, after which the number is reused
         server.server_close()
+
+
+def _port_number(text: str) -> int:
+    """Parse the number of a port. Raises ValueError for any other text."""
+    if not 1 <= int(text) <= 65535:
+        raise ValueError(f"{text} is not between 1 and 65535")
+    return int(text)
 
 
 _exporter: Exporter | None = None
@@ -418,7 +437,7 @@ def connect() -> None:
     if _exporter is None:
         _exporter = Exporter(measures_from_start=False)
         _exporter.connect()
-    port = from_environment("GERAFT_PROMETHEUS_PORT", whole_number(1, 65535), 0, "a port, such as 9464")
+    port = from_environment("GERAFT_PROMETHEUS_PORT", _port_number, 0, "a port, such as 9464")
     if port and _port is None:
         _exporter.measures_from_start = True
         _port = MetricsPort(port, from_environment("GERAFT_PROMETHEUS_ADDRESS", str, "127.0.0.1", "an address"))
