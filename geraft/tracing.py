@@ -37,6 +37,7 @@ class Tracer(ABC):
 
 
 tracer: Tracer | None = None
+"""The tracer of this process; None while tracing is off. Set it with trace_with."""
 followed: dict[Call, bytes] = {}
 """Trace context of each traced call that has no answer yet. All threads use this dict."""
 

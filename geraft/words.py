@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from geraft.names import printable
-from geraft.pages.commands import DESCRIPTION_BYTES_MAX, Kind, decode_request, is_database_request
+from geraft.pages.commands import DESCRIPTION_BYTES_MAX, MARK, Kind, decode_request, is_database_request
 
 DATABASE_COMMANDS = {
     Kind.QUERY: "query",
@@ -46,6 +46,14 @@ def in_words(command: bytes) -> str | None:
     except UnicodeDecodeError:
         return None
     return text if text.isprintable() else None
+
+
+def is_database_bookkeeping(command: bytes) -> bool:
+    """Return whether this is a command of geraft.db other than a commit, such as one for the write lease.
+
+    A consumer of a feed that skips these commands gets one command for each transaction.
+    """
+    return is_database_request(command) and not command.startswith(MARK + bytes([Kind.COMMIT]))
 
 
 def _describe_database_command(command: bytes) -> str:

@@ -24,8 +24,8 @@ def typed(text: str) -> str:
 
 
 def typed_path(text: str) -> str:
-    """Strip quotes and spaces from a path like `typed`, and expand ~. Raises ValueError for an unexpanded variable
-    or an unpaired quote.
+    """Strip quotes and spaces from a path, and expand ~. Raises ValueError for an unexpanded variable or an unpaired
+    quote.
 
     If a file or directory has exactly the given text as its path, the text is returned unchanged, because an earlier
     release may have created it.

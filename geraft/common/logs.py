@@ -134,7 +134,7 @@ class Logger:
 
     Unlike a standard logger, it can't be disabled. The reason is that logging.config disables all existing loggers by
     default, so a site that configures logging after it has started the node would lose all errors. To log less, set the
-    level of "geraft".
+    level of its name or of a parent, such as "geraft".
 
     Line breaks and control characters in string and exception arguments are escaped, because these arguments may
     contain untrusted text.
@@ -146,9 +146,11 @@ class Logger:
     # The format string is named `sentence` because released plugins may pass it by that name.
 
     def debug(self, sentence: str, *values: object) -> None:
+        """Log at DEBUG."""
         self._log(logging.DEBUG, sentence, values)
 
     def info(self, sentence: str, *values: object) -> None:
+        """Log at INFO."""
         self._log(logging.INFO, sentence, values)
 
     def event(self, sentence: str, *values: object) -> None:
@@ -157,9 +159,11 @@ class Logger:
         self._log(logging.INFO, sentence, values)
 
     def warning(self, sentence: str, *values: object, exc_info: BaseException | None = None) -> None:
+        """Log at WARNING, with the traceback of exc_info if it is given."""
         self._log(logging.WARNING, sentence, values, exc_info)
 
     def error(self, sentence: str, *values: object, exc_info: BaseException | None = None) -> None:
+        """Log at ERROR, with the traceback of exc_info if it is given."""
         self._log(logging.ERROR, sentence, values, exc_info)
 
     def exception(self, sentence: str, *values: object) -> None:

@@ -158,6 +158,7 @@ class RaftNode(NodeMethods):
         self._save_backup: Callable[[float], None] | None = None
         """A function that blocks until the continuous backup has the entries so far, at most for the given time."""
         self.id = id
+        """The node's id in its cluster."""
         self.group = group
         """The node's group in a RaftHost; "" for a node with its own server."""
         self.pages = Pages(self)

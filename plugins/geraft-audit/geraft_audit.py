@@ -23,13 +23,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft import OpenedNode, RaftNode, signals
-from geraft.common.logs import Logger
 from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
 from geraft.names import printable
-from geraft.pages.commands import MARK, Kind, is_database_request
-from geraft.threads.forked_greenlets import daemon_thread
-from geraft.words import in_words
+from geraft.plugins import Logger, daemon_thread, ignores_attached
+from geraft.words import in_words, is_database_bookkeeping
 
 if TYPE_CHECKING:  # importing this takes a quarter of a second, which nodes without an audit trail need not spend
     from sqlite_utils import Database
@@ -57,6 +55,7 @@ AGAIN_SECONDS = 5.0
 """Pause before the next attempt, after the file could not be written."""
 PRUNE_SECONDS = 60.0
 """Interval at which old commands are deleted."""
+MARK = b"\xc1db"  # unused here, but programs may import it, as earlier releases had this name
 
 _SCHEMA = (
     """CREATE TABLE IF NOT EXISTS commands (
@@ -112,7 +111,8 @@ class Audit:
             signals.node_started.disconnect(self._trail.follow)
 
     def _receiver(self, event: str) -> Any:
-        def note(node: Any, **details: Any) -> None:
+        @ignores_attached
+        def note(node: RaftNode | OpenedNode, **details: Any) -> None:
             if isinstance(node, OpenedNode):
                 return  # the process that runs the node records the same events
             moment = moment_of(time.time())
@@ -123,7 +123,6 @@ class Audit:
             if self._trail is not None:
                 self._trail.note(moment, node.id, event, json.dumps(details, default=str))
 
-        note._geraft_ignores_attached = True  # type: ignore[attr-defined]  # so such a process fetches no signals
         return note
 
 
@@ -188,7 +187,7 @@ class Trail:
                 if isinstance(item, AdminAct):
                     acts.append((*row, item.who, item.did))
                     continue
-                if is_database_request(item.command) and not _is_commit(item.command):
+                if is_database_bookkeeping(item.command):
                     continue  # each transaction has several commands for its lease and its pages
                 refused = str(item.result) if isinstance(item.result, Exception) else None
                 commands.append((*row, in_words(item.command) or item.command.hex(), refused))
@@ -210,11 +209,6 @@ class Trail:
             if self._rows_max:
                 newest = "SELECT rowid FROM commands ORDER BY rowid DESC LIMIT 1 OFFSET ?"
                 database.execute(f"DELETE FROM commands WHERE rowid <= ({newest})", [self._rows_max])
-
-
-def _is_commit(command: bytes) -> bool:
-    """Return whether a command of a database is a commit."""
-    return command.startswith(MARK + bytes([Kind.COMMIT]))
 
 
 @contextmanager

@@ -19,10 +19,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from geraft import Measurements, NodeStatus, OpenedNode, RaftNode, signals
-from geraft.common.logs import Logger
 from geraft.config import from_environment
 from geraft.errors import GeraftError
-from geraft.threads.forked_greenlets import daemon_thread
+from geraft.plugins import Logger, daemon_thread, ignores_attached
 
 log = Logger(__name__)
 
@@ -107,15 +106,6 @@ class _Counts:
         self.transfers = {"done": 0, "failed": 0}
 
 
-def _ignores_attached(receiver: Any) -> Any:
-    """Mark a signal receiver as one that only needs the signals of nodes in its own process.
-
-    A process that is attached to another process's node then does not fetch signals for this receiver.
-    """
-    receiver._geraft_ignores_attached = True
-    return receiver
-
-
 class Exporter(Collector):
     """Exports the metrics of every node of the process from connect() on. The data of a node is freed with the node.
 
@@ -172,16 +162,16 @@ class Exporter(Collector):
         except GeraftError:
             pass  # the node has stopped already
 
-    @_ignores_attached
+    @ignores_attached
     def _apply_failed(self, node: RaftNode, **_: Any) -> None:
         self._counts_of(node).apply_failures += 1
 
-    @_ignores_attached
+    @ignores_attached
     def _transfer_ended(self, node: RaftNode, *, error: str, **_: Any) -> None:
         self._counts_of(node).transfers["failed" if error else "done"] += 1
 
     def _snapshot_receiver(self, event: str) -> Any:
-        @_ignores_attached
+        @ignores_attached
         def count(node: RaftNode, **_: Any) -> None:
             self._counts_of(node).snapshots[event] += 1
 
