@@ -18,8 +18,8 @@ from geraft.objects.calls import FAILED, pack_failure
 from geraft.objects.carried_variables import Rows, insert_rows, split_rows
 from geraft.objects.context import Context
 from geraft.objects.extension import ObjectExtension
-from geraft.objects.omitted import OmittedEntries, add_omit_hint
-from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck
+from geraft.objects.omitted import add_omit_hint
+from geraft.objects.replay_check import NO_RESULT, NO_STEP, REFUSAL, Outcome, ReplayCheck
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.state_digests import StateDigests
 from geraft.objects.state_machine.copier import StateCopier
@@ -60,7 +60,6 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
         self._next_deadline: Callable[[Any], float | None] | None = getattr(kind, "next_deadline", None)
         self._user_code = UserCode(kind)
         self._carried = self._user_code.carried
-        self._omitted = OmittedEntries() or None
         self._unknown_commands = UnknownCommandGuard(log)
         self._last = LastEntries()
         self._methods = MethodTable(kind)
@@ -107,17 +106,12 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
                 self._carried.place()
             if check.last_index and self._copier.is_state_small and check.has_failed(entry_index):
                 self._copier.copy_small_state()  # as in the first run, so that the undo replays nothing
-            live.context.begin(entry_index)
-            self._last.begun_index = entry_index
-            self._last.begun_request = request
             try:
-                if self._omitted is not None:
-                    self._omitted.check(entry_index, request, live.context.omitted)
-                answer, outcome = self._dispatcher.run_command(request)
+                answer, outcome = self._dispatcher.run_command(request, entry_index)
             except Refused as refused:
                 if isinstance(refused.__cause__, Malformed) and entry_index not in check.recorded:
                     raise  # unrecorded: if this class is the wrong one, the right one must still be able to start
-                self._last.rejected_index = entry_index
+                self._last.note_rejected(entry_index)
                 if failure := self._settle(entry_index, request, REFUSAL):
                     return failure
                 raise
@@ -130,10 +124,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
             if entry_index in check.recorded:
                 return self._settle(entry_index, request, outcome) or answer
             # The rest is what _settle does for a new command that has succeeded. It is repeated here to save a call.
-            if check.outcomes is not None:
-                check.last_step = entry_index
-                check.outcomes[entry_index] = outcome
-            undo.keep(entry_index, request, outcome)
+            undo.keep_new_command(entry_index, request, outcome)
             if undo.since_bytes > self._copier.renew_at_bytes:
                 self._copier.renew_copy()
             return answer
@@ -147,7 +138,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
                 self._carried.place()
             if self._dispatcher.has_time_passed:
                 if self._user_code.has_time_passed:
-                    self._last.time_index = entry_index
+                    self._last.note_time_passed(entry_index)
                 outcome: Outcome = NO_RESULT
                 try:
                     self._dispatcher.run_time_passed(time, entry_index)
@@ -159,17 +150,16 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
                 if outcome == NO_RESULT and not recorded_failure:
                     return
             # The class has no time_passed, or that call was undone. The time advances nevertheless.
-            live.context.time = time
-            live.context.index = live.context.index or entry_index  # a snapshot does not contain the index
+            live.context.follow_time(time, entry_index)
             self._undo.keep_time(time)
 
     def feature_level_raised(self, level: int) -> None:
         """Apply the entries that follow by the rules of this feature level; see RaftApp.feature_level_raised."""
         with self._live.lock:
             self._undo.roll_back_if_half_changed()
-            self._live.context.feature_level = level
+            self._live.context.follow_level(level)
             self._undo.keep_level(level)
-            self._check.last_step = 0
+            self._check.note_step(NO_STEP)
 
     def _settle(self, step: int, done: bytes | LogTime, outcome: Outcome) -> bytes:
         """Complete a step: record its outcome or compare it with the recorded one, and keep the step for an undo.
@@ -183,13 +173,13 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
             has_failed_now = isinstance(outcome, bytes)
             if failure and not has_failed_now:
                 check.note_undone(step, done)
-                self._last.rejected_index = max(self._last.rejected_index, step)
+                self._last.note_rejected_if_later(step)
                 self._undo.roll_back()
             check.check_replayed(step, done, failure or outcome, self._live.state)
-        elif check.outcomes is not None:
-            check.last_step = step
-            if step > 0 or self._user_code.has_time_passed:
-                check.outcomes[step] = outcome
+        elif step > 0 or self._user_code.has_time_passed:
+            check.record(step, outcome)
+        else:
+            check.note_step(step)
         if self._live.is_half_changed:  # also after a refusal, as an undo must repeat what the method has changed
             self._undo.keep(abs(step), done, outcome)
             if self._undo.since_bytes > self._copier.renew_at_bytes:
@@ -202,7 +192,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
         """Undo a command that has raised, and return the answer for its caller, which is the same on every node."""
         method, place = self._dispatcher.running
         message, seconds = self._undo_failure(method.attribute, error, index)
-        self._last.rejected_index = index
+        self._last.note_rejected(index)
         log.warning(
             "%s: %s. It was undone, which took %.3f s; raise geraft.Refused for what callers may do wrong, before"
             " anything is changed: that costs nothing",
@@ -337,7 +327,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
             self._live.replace(state)
             if has_moved_attributes:
                 snapshot = self._live.encode()  # an undo must keep them
-            self._live.has_log_data = snapshot is not None
+            self._live.note_restored(snapshot)
             self._undo.reset(snapshot)
             self._copier.reset(snapshot)
             self.user_class.begin_state()

@@ -132,6 +132,15 @@ class Context:
         """Take time and index from the log from now on."""
         self._on_node = self._within = True
 
+    def follow_time(self, time: LogTime, index: int) -> None:
+        """Take the log time of the entry at `index`, without a call of a method for that entry."""
+        self.time = time
+        self.index = self.index or index  # a snapshot does not contain the index
+
+    def follow_level(self, level: int) -> None:
+        """Take the feature level to which the log has raised the cluster."""
+        self.feature_level = level
+
     @property
     def within_entry(self) -> bool:
         """Whether a log entry is being applied, so that a command called now is part of it."""

@@ -34,6 +34,7 @@ VARIABLE = "GERAFT_ACCEPT_EDITS"
 NO_RESULT = 0
 """The outcome of a command that returns None, and of time_passed."""
 REFUSAL = -1
+NO_STEP = 0
 DIGEST_SECONDS = 1.0
 """Time that a replay may spend on digests of the state. After that, it mainly compares the newest ones."""
 
@@ -59,14 +60,14 @@ class ReplayCheck:
     recorded: the outcomes of the first run, by step.
     outcomes: the outcomes of the new steps in this batch of entries; None if no node applies entries.
     is_overridden: whether the replay has kept a failure or accepted outcomes against what the code does now.
-    last_step: the step that has produced the present state; 0 if that is unknown, or if the step was replayed.
+    last_step: the step that has produced the present state; NO_STEP if that is unknown, or if the step was replayed.
     """
 
     def __init__(self, name: str, digests: StateDigests) -> None:
         self._name = name
         self._digests = digests
         self.outcomes: dict[int, Outcome] | None = None
-        self.last_step = 0
+        self.last_step = NO_STEP
         self._new_digests: dict[int, Digests] = {}
         self._last_digests: tuple[int, Digests] = 0, {}
         self._budget = TimeBudget(0.01)
@@ -106,6 +107,20 @@ class ReplayCheck:
         return max(accepted, default=0)
 
     # New steps
+
+    def begin_batch(self) -> None:
+        self.outcomes = {}
+
+    def record(self, step: int, outcome: Outcome) -> None:
+        """Record the outcome of the step that has produced the present state. UndoLog.keep_new_command repeats this."""
+        if self.outcomes is not None:
+            self.last_step = step
+            self.outcomes[step] = outcome
+
+    def note_step(self, step: int) -> None:
+        """Note the step that has produced the present state, or NO_STEP, and record no outcome."""
+        if self.outcomes is not None:
+            self.last_step = step
 
     def note_digests(self, digests: Digests) -> None:
         """Record digests of the present state."""
@@ -150,7 +165,7 @@ class ReplayCheck:
 
     def check_replayed(self, step: int, done: bytes | LogTime, outcome: Outcome, state: Any) -> None:
         """Raise ClassEdited if a step has produced something else than before the restart."""
-        self.last_step = 0
+        self.last_step = NO_STEP
         if abs(step) <= self._accepted_index:
             return
         difference = _compare(self.recorded[step], outcome)

@@ -36,6 +36,7 @@ from geraft.objects.calls import (
 )
 from geraft.objects.context import QUERY, TIME
 from geraft.objects.methods import Method
+from geraft.objects.omitted import OmittedEntries
 from geraft.objects.replay_check import NO_RESULT, outcome_of
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.state_machine.failures import shorten
@@ -76,11 +77,21 @@ class LastEntries:
     rejected_index: int = 0
     """The last entry with a call that was refused or has failed."""
 
+    def note_time_passed(self, index: int) -> None:
+        self.time_index = index
+
+    def note_rejected(self, index: int) -> None:
+        self.rejected_index = index
+
+    def note_rejected_if_later(self, step: int) -> None:
+        """Like note_rejected, for a step that may be a repetition of an earlier one, or a call of time_passed."""
+        self.rejected_index = max(self.rejected_index, step)
+
 
 class Dispatcher:
     """Runs the methods of the live object. The caller holds the object's lock, and undoes a method that raises.
 
-    last: the record in which the dispatcher notes calls of the user's commands, and refusals within batches.
+    last: the record in which the dispatcher notes each new command, and refusals within batches.
     user_commands: the commands that the user has written.
     unknown_commands: the guard to which the dispatcher reports commands that the class lacks.
     """
@@ -101,6 +112,7 @@ class Dispatcher:
         self._last = last
         self._user_commands = user_commands
         self._unknown_commands = unknown_commands
+        self._omitted = OmittedEntries() or None
         self._has_argument_checks = live.kind._geraft_check is not ReplicatedObject._geraft_check
         self._fit: set[tuple[Any, ...]] = set()
         """The combinations of command and argument types that have passed the checks, and need no further check."""
@@ -110,18 +122,27 @@ class Dispatcher:
 
     # Commands
 
-    def run_command(self, request: bytes) -> tuple[bytes, int]:
-        """Decode a command and run it. Return its answer and its outcome; raise what its method raises.
+    def run_command(self, request: bytes, index: int, is_repeated: bool = False) -> tuple[bytes, int]:
+        """Decode the command of the entry at `index` and run it. Return its answer and its outcome.
 
-        The context must have begun the entry. The object is marked as half changed as soon as a method runs.
+        is_repeated: whether an undo runs the command again.
+
+        Raises what the method raises. The object is marked as half changed as soon as a method runs.
         """
         live = self._live
+        live.context.begin(index)
+        if not is_repeated:
+            self._last.begun_index = index
+            self._last.begun_request = request
+            if self._omitted is not None:
+                self._omitted.check(index, request, live.context.omitted)
         is_plain = False
         is_fit = False
         checks_arguments = self._has_argument_checks and live.context.feature_level > 1
-        if len(request) <= CONTAINERS_MAX:
+        size_bytes = len(request)
+        if size_bytes <= CONTAINERS_MAX:
             try:  # most calls have plain arguments only, and are decoded in half the time
-                if len(request) > UNCHECKED_BYTES_MAX:
+                if size_bytes > UNCHECKED_BYTES_MAX:
                     check_lengths(request)
                 call = msgpack.unpackb(request)
                 method, length = self._methods.commands.get(call[0], UNKNOWN)
@@ -212,7 +233,7 @@ class Dispatcher:
                     answers.append(pack_failure(LOST, f"{method.attribute} was applied, {MANY_LOST}"))
                 outcome = outcome_of(answers[-1], result, outcome)
             except Refused as refused:
-                self._last.rejected_index = max(self._last.rejected_index, live.context.index)
+                self._last.note_rejected_if_later(live.context.index)
                 answers.append(pack_failure(REFUSED, shorten(str(refused))))
                 outcome = crc32(answers[-1][:1], outcome)
         live.has_log_data = True

@@ -59,6 +59,10 @@ class LiveObject:
         self.context = state.context
         self.context.follow_log()
 
+    def note_restored(self, snapshot: bytes | None) -> None:
+        """Note that the present instance was restored from this snapshot; None is the initial state."""
+        self.has_log_data = snapshot is not None
+
     def encode(self) -> bytes:
         """Return a snapshot of the present state. Raises Unserializable."""
         return save(self.state, self.name, self._initial_attributes)

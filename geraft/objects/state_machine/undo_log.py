@@ -67,6 +67,16 @@ class UndoLog:
         self._since.append((index, done, outcome))
         self.since_bytes += len(done) + COMMAND_OVERHEAD_BYTES
 
+    def keep_new_command(self, index: int, request: bytes, outcome: Outcome) -> None:
+        """Do what ReplayCheck.record and keep do, in one call, as a second call would slow down every write."""
+        check = self._check
+        if check.outcomes is not None:
+            check.last_step = index
+            check.outcomes[index] = outcome
+        self._live.is_half_changed = False
+        self._since.append((index, request, outcome))
+        self.since_bytes += len(request) + COMMAND_OVERHEAD_BYTES
+
     def keep_time(self, time: LogTime) -> None:
         """Keep a log time that has changed only the context. Of several in a row, only the last one is needed."""
         since = self._since
@@ -151,8 +161,7 @@ class UndoLog:
         outcome: Outcome = NO_RESULT
         try:
             if isinstance(done, bytes):
-                context.begin(index)
-                _, outcome = self._dispatcher.run_command(done)
+                _, outcome = self._dispatcher.run_command(done, index, is_repeated=True)
             elif index == TIME_ONLY:
                 context.time = done
             else:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from geraft.errors import SnapshotFailed
 from geraft.objects.default_hash import hash_attributes
 from geraft.objects.omitted import omit_instructions
-from geraft.objects.replay_check import ReplayCheck
+from geraft.objects.replay_check import NO_STEP, ReplayCheck
 from geraft.objects.snapshots import CHECKED_PARTS_MAX
 from geraft.objects.state_digests import StateDigests
 from geraft.objects.state_machine.copier import StateCopier
@@ -80,10 +80,10 @@ class UserClassChecks:
         """Note that the state is new or restored, so that no step has produced it. The caller holds the lock."""
         if self._copier.is_state_small:
             self._digests.begin(self._live.state)
-        self._check.last_step = 0
+        self._check.note_step(NO_STEP)
 
     def begin_batch(self) -> None:
-        self._check.outcomes = {}
+        self._check.begin_batch()
         self._user_code.outer.begin_batch()
 
     def end_batch(self, index: int) -> tuple[bytes, bool]:

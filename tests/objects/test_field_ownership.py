@@ -1,0 +1,33 @@
+"""ObjectApp and UserClassChecks change their parts only through the methods of those parts."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from types import ModuleType
+
+import pytest
+
+from geraft.objects import app
+from geraft.objects.state_machine import user_class
+
+
+def foreign_assignments(source: str) -> list[str]:
+    """Return the attributes and items of anything but `self` that the source assigns or deletes."""
+    return [
+        ast.unparse(node)
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Attribute | ast.Subscript)
+        and not isinstance(node.ctx, ast.Load)
+        and ast.unparse(node.value) != "self"
+    ]
+
+
+@pytest.mark.parametrize("module", [app, user_class], ids=["app", "user_class"])
+def test_module_assigns_no_field_of_a_part(module: ModuleType) -> None:
+    assert foreign_assignments(inspect.getsource(module)) == []
+
+
+def test_every_form_of_assignment_is_detected() -> None:
+    source = "self.own = part.read; self.part.a = 1; part.b += 1; local, part.c[0] = 1, 2; del part.d"
+    assert sorted(foreign_assignments(source)) == ["part.b", "part.c[0]", "part.d", "self.part.a"]
