@@ -54,6 +54,7 @@ WORK_MAX = 500_000_000
 
 Once a batch has reached the limit, its remaining calls are refused.
 """
+NONE_ANSWER_AND_OUTCOME = NONE_RESULT, NO_RESULT
 UNKNOWN: tuple[Any, int] = None, 0
 UNPACK_ERRORS = (*DECODE_ERRORS, LookupError, Malformed)
 """The exceptions that Python and msgpack raise for invalid bytes."""
@@ -130,15 +131,17 @@ class Dispatcher:
         Raises what the method raises. The object is marked as half changed as soon as a method runs.
         """
         live = self._live
-        live.context.begin(index)
+        last = self._last
+        context = live.context
+        context.begin(index)
         if not is_repeated:
-            self._last.begun_index = index
-            self._last.begun_request = request
+            last.begun_index = index
+            last.begun_request = request
             if self._omitted is not None:
-                self._omitted.check(index, request, live.context.omitted)
+                self._omitted.check(index, request, context.omitted)
         is_plain = False
         is_fit = False
-        checks_arguments = self._has_argument_checks and live.context.feature_level > 1
+        checks_arguments = self._has_argument_checks and context.feature_level > 1
         size_bytes = len(request)
         if size_bytes <= CONTAINERS_MAX:
             try:  # most calls have plain arguments only, and are decoded in half the time
@@ -155,7 +158,7 @@ class Dispatcher:
         if not is_plain:
             try:
                 check_lengths(request)
-                reader = BoundedReader() if live.context.feature_level > 1 else None
+                reader = BoundedReader() if context.feature_level > 1 else None
                 call = read_call(request, reader.unpack) if reader else read_call(request)
                 batch = self._read_batch(call, reader) if call[0] == BATCH else None
                 if batch is None:
@@ -175,13 +178,13 @@ class Dispatcher:
         self.running = method, 0
         live.is_half_changed = True
         if method.version > 1:
-            live.context.note_version(method.name, method.version)
+            context.note_version(method.name, method.version)
         if method in self._user_commands:
-            self._last.command_index = self._last.begun_index
+            last.command_index = last.begun_index
         result = method.run(*call)
         live.has_log_data = True
         if result is None:
-            return NONE_RESULT, NO_RESULT
+            return NONE_ANSWER_AND_OUTCOME
         answer = pack_result(method, result)
         return answer, outcome_of(answer, result)
 
