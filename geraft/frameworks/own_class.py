@@ -12,8 +12,8 @@ from glob import glob
 
 from geraft.errors import ConfigError
 from geraft.files import open_file
+from geraft.objects.outcome_record import FINGERPRINTS_FILE
 from geraft.opening import storage_in
-from geraft.storage.outcome_record import FINGERPRINTS_FILE
 
 MARKER = "own-class"
 

@@ -531,7 +531,7 @@ class _NodeAccess(RouteSlot):
             if is_stuck != candidacy.own.is_stuck:
                 candidacy.update(is_stuck=is_stuck)
             # The caller of that method may be on any machine.
-            lacked_a_method = parts.user_class is not None and parts.user_class.take_missing_method()
+            lacked_a_method = parts.extension.needs_newer_code()
             if fitter := candidacy.choose_successor(needs_newer_class=is_stuck or lacked_a_method):
                 reason = "has a newer class"
                 if fitter.owns_store != candidacy.own.owns_store:

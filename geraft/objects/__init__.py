@@ -27,6 +27,8 @@ outer_state     OuterState: finds class attributes and global variables that com
 carried_variables  CarriedVariables: puts these variables into snapshots, and sets them at an installation
 shared_values   the values that these variables share with the object
 replay_check    ReplayCheck: compares a replay with the outcomes of the first run
+outcome_record  OutcomeRecord: the files that hold these outcomes
+idle_snapshots  IdleSnapshots: keeps replays short by a snapshot whenever the commands pause
 state_digests   the digests of the state that are part of this comparison
 exact_copy      ExactCopy: the copy in memory from which a failed call is undone
 default_hash    the state hash of a class that defines none

@@ -72,7 +72,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
         self._check = ReplayCheck(live.name, self._digests)
         self._undo = UndoLog(live, self._dispatcher, self._check)
         self._copier = StateCopier(live, self._undo, has_user_code=bool(self._user_code))
-        self.user_class = UserClassChecks(
+        self._geraft_user_class = UserClassChecks(
             live=live,
             user_code=self._user_code,
             last=self._last,
@@ -83,7 +83,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
             has_own_hash=self._own_hash.is_defined,
             take_missing_method=self._dispatcher.take_missing_method,
         )
-        self.user_class.begin_state()
+        self._geraft_user_class.begin_state()
 
     @property
     def context(self) -> Context:
@@ -91,7 +91,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
         return self._live.context
 
     def _geraft_extension(self, outer: object) -> ObjectExtension:
-        return ObjectExtension(self.user_class)
+        return ObjectExtension(self._geraft_user_class)
 
     # Steps
 
@@ -240,7 +240,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
                 self._carried.place()
             return self._dispatcher.run_query(request)
 
-    def read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
+    def _geraft_read_past(self, request: bytes, pending: PendingEntries) -> bytes | None:
         """Answer like process_read; None if a pending entry may change the answer.
 
         The lock is not taken if one of the entries runs a user's code, which may hang.
@@ -330,7 +330,7 @@ class ObjectApp(SimpleRaftApp, ExtendsNode):
             self._live.note_restored(snapshot)
             self._undo.reset(snapshot)
             self._copier.reset(snapshot)
-            self.user_class.begin_state()
+            self._geraft_user_class.begin_state()
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
         raise NotImplementedError(

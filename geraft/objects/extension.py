@@ -1,21 +1,109 @@
-"""ObjectExtension: what a node does for a replicated object beyond the methods of RaftApp."""
+"""ObjectExtension: what a node does for a replicated object beyond the methods of RaftApp.
+
+The user may edit the class between two starts. So the node records the outcome of each entry, and compares its replay
+with that record. It also makes a snapshot when it is idle or stops, so that the edited class need not apply old
+entries.
+"""
 
 from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
 
 from geraft.objects.state_machine.user_class import UserClassChecks
 from geraft.runtime.extension import NodeExtension
 
+if TYPE_CHECKING:
+    from geraft.core.entries import EntryBatch
+    from geraft.objects.idle_snapshots import IdleSnapshots
+    from geraft.objects.outcome_record import OutcomeRecord
+    from geraft.runtime.node_view import NodeView
+    from geraft.runtime.reports.status import NodeStatus
+
 
 class ObjectExtension(NodeExtension):
-    """The extension of an ObjectApp. NodeExtension documents the hooks."""
+    """The extension of an ObjectApp. NodeExtension documents the hooks.
+
+    It records nothing if the class has no code of the user, or if the node has no directory.
+    """
+
+    _node: NodeView
+    _idle_snapshots: IdleSnapshots
 
     def __init__(self, checks: UserClassChecks) -> None:
         self._checks = checks
-        self.user_class = checks
+        self._record: OutcomeRecord | None = None
+        self.is_editable = checks.has_user_code
+        self.default_hash = checks.default_hash
         self.make_adapter = checks.make_adapter
+
+    # Start and stop
+
+    def on_start(self, node: NodeView) -> int:
+        # Here, as they load gevent and the core, which an object without a node does not need.
+        from geraft.objects.idle_snapshots import IdleSnapshots
+        from geraft.objects.outcome_record import OutcomeRecord
+
+        self._node = node
+        if not (self.is_editable and node.snapshots_path):
+            return 0
+        self._record = OutcomeRecord(node.snapshots_path, node.raft.store_id, node.raft.log_base_index)
+        self._idle_snapshots = IdleSnapshots(self._checks, self._record, node)
+        return self._expect_outcomes(self._record)
+
+    def _expect_outcomes(self, record: OutcomeRecord) -> int:
+        """Load the recorded outcomes of the entries after the snapshot. Return the last of these entries, or 0."""
+        raft = self._node.raft
+        batches = []
+        last_index = 0
+        for entry, batch in record.read():
+            # An entry may be applied before it is durable, so the log may lack it or hold the entry that it replaced.
+            if entry.index > raft.last_applied and raft.log_holds(entry):
+                batches.append(batch)
+                last_index = max(last_index, entry.index)
+        self._checks.expect(batches, last_index, raft.store_id, is_alone=raft.is_only_member())
+        return last_index
+
+    def after_replay(self) -> bool:
+        return self._checks.end_replay(self._node.snapshots.newest_index, self._node.applier.feed_indexes)
+
+    def before_stop(self) -> bool:
+        return self._checks.wants_snapshot(self._node.snapshots.newest_index, self._node.applier.feed_indexes)
+
+    def on_stop(self) -> None:
+        if self._record is not None:
+            self._record.close()
+
+    # Applying entries
+
+    def before_batch(self) -> None:
+        if self.is_editable:
+            self._checks.begin_batch()
+
+    def after_batch(self, batch: EntryBatch) -> None:
+        if not self.is_editable:
+            return
+        last_entry = batch.last_entry
+        outcomes, has_failure = self._checks.end_batch(last_entry.index)
+        if self._record is None:
+            return
+        if outcomes:
+            append = partial(self._record.append, last_entry, outcomes, is_durable=has_failure)
+            self._node.applier.call_with_retries("recording the outcome", append, last_entry.index)
+        self._idle_snapshots.look_soon()
 
     def before_snapshot(self) -> bool:
         return self._checks.prepare_snapshot()
 
+    # Reports
+
+    def on_status(self, status: NodeStatus) -> NodeStatus:
+        explanation = "; ".join(filter(None, [status.explanation, self._checks.describe_variables()]))
+        return replace(status, app=f"object {self._checks.object_name}", explanation=explanation)
+
     def on_stuck(self, index: int) -> str:
         return self._checks.way_out(index)
+
+    def needs_newer_code(self) -> bool:
+        return self._checks.take_missing_method()

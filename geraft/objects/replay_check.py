@@ -77,7 +77,10 @@ class ReplayCheck:
         self.expect((), 0, "", is_alone=False)
 
     def expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> None:
-        """Load the record of the entries that will be replayed; see UserClassApp.expect.
+        """Load the record of the entries that will be replayed. A step that differs from it raises ClassEdited.
+
+        batches: what end_batch has returned for the entries up to last_index.
+        is_alone: whether the cluster has no other member.
 
         If the node is alone, a call that had failed is undone if it succeeds now. With other members that would be
         unsafe, because a member that has not applied the entry yet would keep its effect.

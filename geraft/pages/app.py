@@ -281,7 +281,7 @@ class DatabasesApp(TimedAppAdapter):
         if not request.startswith(MARK):
             token = last_entry_age.set(self._last_entry_age())
             try:
-                return self.app.read_past(request, pending.decoded(_without_databases))
+                return self.app._geraft_read_past(request, pending.decoded(_without_databases))
             finally:
                 last_entry_age.reset(token)
         try:

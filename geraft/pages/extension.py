@@ -39,7 +39,7 @@ class DatabasesExtension(ObjectExtension):
     _leases: WriteLeaseHandler
 
     def __init__(self, app: DatabasesApp, outer: object) -> None:
-        super().__init__(app.app.user_class)
+        super().__init__(app.app._geraft_user_class)
         self._app = app
         self._is_wrapped = outer is not app
         self._file_care: FileCare | None = None
@@ -55,11 +55,11 @@ class DatabasesExtension(ObjectExtension):
         # The voters that a recovery has named have no store yet, so they can't help.
         voters = state.configurations[-1][1].voters
         has_other_voters = any(voter.store_id and voter.id != state.identity.node_id for voter in voters)
-        if has_other_voters and self._checks.has_user_code:
+        if has_other_voters and self.is_editable:
             return {}  # the class may have been edited since the older snapshot, so the node fetches the state instead
         return self._app.snapshots_to_skip(state, read_log, reads_all=not has_other_voters)
 
-    def on_start(self, node: NodeView) -> None:
+    def on_start(self, node: NodeView) -> int:
         from geraft.pages.leases.write_leases import WriteLeaseHandler  # here, as only the process of a node needs it
 
         app = self._app
@@ -70,11 +70,13 @@ class DatabasesExtension(ObjectExtension):
             app.allow_references(node.raft.count_voters)
         app.allow_write_behind(node.raft.has_peers)
         app.use_wall_clock(node.wall_clock)
+        return super().on_start(node)
 
     def on_abandon(self) -> None:
         self._app.abandon_files()
 
     def on_stop(self) -> None:
+        super().on_stop()
         self._app.close_files()
 
     # Applying entries

@@ -4,7 +4,7 @@ encoding.py          entries, configurations and snapshot records as bytes
 cluster_state.py     geraft's own replicated state: sessions, log time, feeds, access rules, feature level, identity
 sessions.py          client sessions, whose writes are applied exactly once
 applied_time.py      log time as apps see it
-query_time.py        the time since the last entry, for queries of caches
+query_time.py        the time since the last entry, for queries of items that expire
 pending_entries.py   the entries that a lease read may pass
 state_hash.py        a hash of the state that is updated with each change
 layered_dict.py      a dict that commands change while a snapshot reads its earlier content
@@ -13,5 +13,4 @@ background_work.py   pauses and time budgets for side work, so that writes are n
 costly_commands.py   commands that the leader applies first, because they may exhaust the nodes
 unknown_commands.py  handling of commands that the app does not know
 space_needs.py       how much free disk space a command needs
-user_class.py        the interface of an app whose class a user may edit
 """

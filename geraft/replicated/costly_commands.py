@@ -15,8 +15,8 @@ The measured cost may differ a little between nodes. A leader therefore refuses 
 the limit, because no node can have applied such a command without a verdict. It appends a verdict for every command
 that costs more than half of the limit, because members of release 0.2.0 do not take step 4.
 
-geraft.sql uses this protocol. It detects a costly command by counting SQLite's steps, and by lowering SQLite's limit
-for the length of values. The lowered limit never changes the result of a command (sql/light_calls.py).
+The protocol belongs to the toolkit, and not to a NodeExtension: verdicts are a kind of log entry, refusals are part of
+each snapshot, and any app may take part through its attribute `leader_first`.
 """
 
 from __future__ import annotations

@@ -18,7 +18,6 @@ if TYPE_CHECKING:  # an app that runs without a node loads neither gevent nor th
     from geraft.calls.requests import Call
     from geraft.core.entries import EntryBatch
     from geraft.replicated.pending_entries import PendingEntries
-    from geraft.replicated.user_class import UserClassApp
     from geraft.runtime.node_view import NodeView
     from geraft.runtime.reports.status import NodeStatus
     from geraft.storage.base import StoredState
@@ -46,8 +45,20 @@ class NodeExtension:
         """
         return {}
 
-    def on_start(self, node: NodeView) -> None:
-        """The app is restored, and the node has neither applied an entry nor sent a message."""
+    def on_start(self, node: NodeView) -> int:
+        """The app is restored, and the node has neither applied an entry nor sent a message. Return the last entry
+        that the node must replay before it runs, or 0. That entry must be known to be committed."""
+        return 0
+
+    def after_replay(self) -> bool:
+        """The node has applied these entries. Return whether it must make a snapshot, because another node could
+        compute a different state from them. An exception ends the start."""
+        return False
+
+    def before_stop(self) -> bool:
+        """The node is about to be stopped or killed. Return whether it should make a last snapshot, or raise an error
+        that explains why it can't. Called only if is_editable."""
+        return False
 
     def on_abandon(self) -> None:
         """The node applies no further entries. Delete no file from now on, because another process may take over the
@@ -57,6 +68,12 @@ class NodeExtension:
         """The applier ends, also after a failed start. Close all files."""
 
     # Applying entries. On the applier's thread.
+
+    def before_batch(self) -> None:
+        """Entries are about to be applied."""
+
+    def after_batch(self, batch: EntryBatch) -> None:
+        """The entries up to the end of this batch are applied, and their callers are not answered yet."""
 
     def on_idle(self) -> bool:
         """The applier has nothing to do, or has been busy for a while. Do postponed work, and return whether there is
@@ -104,7 +121,12 @@ class NodeExtension:
         """The app hangs at the command of this entry. Return advice for an operator in case all nodes do so, or ""."""
         return ""
 
-    # Questions about the app. They change nothing. Any thread.
+    # Questions about the app. Any thread.
+
+    def needs_newer_code(self) -> bool:
+        """Return whether a read since the last call has asked for something that only a later version of the app has.
+        The node may then move to a process with that version."""
+        return False
 
     def space_need(self, command: bytes) -> SpaceNeed:
         """Return the free disk space that a command needs. This runs on the hub, so it must not decode all of it."""
@@ -137,8 +159,13 @@ class NodeExtension:
     make_adapter: Callable[[Any, Any], RaftApp] | None = None
     """For a SimpleRaftApp: the function (app, repository) that to_raft_app() calls in place of its own adapters."""
 
-    user_class: UserClassApp | None = None
-    """The checks of a user's class, if the app runs a replicated object."""
+    default_hash: Callable[[], bytes | None] | None = None
+    """For an app without a state_hash: a function for the applier that returns a hash of the whole state, prefixed with
+    the hash's version. Differences between nodes are reported, but cause no quarantine."""
+
+    is_editable = False
+    """Whether the code that applies entries may be edited between two starts. If so, a stopping node first applies its
+    log, and followers get a snapshot in place of the entries from before the start."""
 
 
 class ExtendsNode(ABC):

@@ -29,7 +29,7 @@ from geraft.runtime.startup.listed_entry import ListedEntry
 from geraft.runtime.startup.loopback_watch import wait_for_loopback_error
 from geraft.runtime.startup.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.startup.node_components import NodeComponents
-from geraft.runtime.startup.replay import replay_recorded_entries
+from geraft.runtime.startup.replay import replay_log
 from geraft.runtime.startup.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.runtime.startup.standing_watch import StandingWatch
@@ -156,8 +156,9 @@ class NodeRuntime:
         hub.call(self._assemble, state, snapshot, timeout_seconds=start.left())
         parts.snapshot_manager.start(self._threads)
         parts.readers.start(self._threads)
-        parts.applier.run(parts.start_extension, start.left(), start.too_long("starting the app"))
-        workers = replay_recorded_entries(life, start)
+        start_extension = partial(parts.start_extension, life.call_later)
+        if last_index := parts.applier.run(start_extension, start.left(), start.too_long("starting the app")):
+            replay_log(life, start, last_index)
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
         self._standing.check(self.spec.advertise)
@@ -167,7 +168,7 @@ class NodeRuntime:
         life.runs()
         # A process that finds the address calls the node at once, so the node must already accept calls.
         writer.run(lambda: parts.storage.announce(life.reached_at), start.left(), start.too_long("writing the address"))
-        hub.call(self._run, workers, timeout_seconds=start.left())
+        hub.call(self._run, timeout_seconds=start.left())
         self.transport.health.set_running(parts.events.is_open)
         if admission.must_request_admission:
             admission.request_membership(start.deadline)
@@ -359,12 +360,12 @@ class NodeRuntime:
             lambda: raft.peers.addresses, transport.connected_peers, lambda: transport.set_peers(raft.peers.addresses)
         )
 
-    def _run(self, workers: list[Callable[[], None]]) -> None:
-        """Start the greenlets, including one for each of the workers. On the hub."""
+    def _run(self) -> None:
+        """Start the greenlets. On the hub."""
         parts, life, transport = self.parts, self.life, self.transport
         transport.set_peers(parts.raft.peers.addresses)
         parts.raft_signals.restart_leaderless_time()  # not earlier, as a slow start is no outage
-        workers = [parts.loop.run, parts.compactor.run, *workers]
+        workers: list[Callable[[], None]] = [parts.loop.run, parts.compactor.run]
         if self._shared is None:
             workers += [self.ticker.run, transport.watch]
         if self.spec.bootstrap is not None:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from geraft.calls.requests import Call
+from geraft.core.entries import EntryId
 from geraft.core.raft import Raft
 from geraft.core.reads import answer_follower, confirming_term
 from geraft.core.snapshots import Snapshot
@@ -16,6 +17,8 @@ from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.threads.inbox import Inbox
+
+CallLater = Callable[[float, Callable[[], None]], None]
 
 
 class RaftView:
@@ -50,8 +53,19 @@ class RaftView:
     def has_peers(self) -> bool:
         return bool(self._raft.peer_ids)
 
+    def is_only_member(self) -> bool:
+        return self._raft.configuration.members.keys() == {self.id}
+
     def count_voters(self) -> int:
         return len(self._raft.configuration.voter_ids)
+
+    def log_base_index(self) -> int:
+        """Return the last entry that was cut from the log."""
+        return self._raft.log.base.index
+
+    def log_holds(self, entry: EntryId) -> bool:
+        """Return whether the entry is in the log. Only for the node loop, and for NodeExtension.on_start."""
+        return self._raft.log.term_at(entry.index) == entry.term
 
     def elected_at(self) -> float | None:
         """Return when this leader was elected, once it has applied all entries of earlier terms; otherwise None."""
@@ -120,7 +134,12 @@ class ApplierView(Protocol):
     @property
     def last_whole_index(self) -> int: ...
 
+    @property
+    def feed_indexes(self) -> list[int]: ...
+
     def run_soon(self, run: Callable[[], None]) -> None: ...
+
+    def call_with_retries(self, called: str, call: Callable[[], None], index: int) -> None: ...
 
     def may_repair(self) -> bool: ...
 
@@ -161,6 +180,8 @@ class NodeView(NamedTuple):
     snapshots_path: the directory for snapshots beside the log; "" if the log is in memory.
     wall_clock: a function that returns the Unix time in seconds.
     disk_reserve_bytes: a function that returns the present value of Config.disk_reserve_bytes.
+    call_later: a function (seconds, run) that calls `run` on the hub after that time, also if the node is quiescent.
+    Any thread may use it.
     """
 
     label: str
@@ -171,3 +192,4 @@ class NodeView(NamedTuple):
     snapshots: SnapshotsView
     wall_clock: Callable[[], float]
     disk_reserve_bytes: Callable[[], int]
+    call_later: CallLater

@@ -21,7 +21,6 @@ identity_file.py   a copy of a store's identity, for other processes
 lease_file.py      the node's read lease, for other processes
 newcomer_mark.py   the file that marks a store whose node is not a full member yet
 set_aside.py       moves the files of an outdated store into a subdirectory
-outcome_record.py  the outcomes of applied entries, with which a restarted node compares its replay
 transitions.py     the effect of each operation on the state of a store
 state_encoding.py  that state as protobuf
 write_numbers.py   numbers in a write-ahead log, which reveal lost writes

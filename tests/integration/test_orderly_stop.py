@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 TILL = """
 import os, geraft
-from geraft.runtime.snapshots import idle_snapshots
+from geraft.objects import idle_snapshots
 
 idle_snapshots.IDLE_SECONDS = 1000
 kept = []

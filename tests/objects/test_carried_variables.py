@@ -40,7 +40,7 @@ class Process:
         self.app: ObjectApp = cluster.app
         self.app.restore(snapshot)
         self.bank = self.kind.over(cluster)
-        self.checks = extension_of(self.app).user_class
+        self.checks = extension_of(self.app)._checks
 
     def close(self, *accounts: str) -> Process:
         self.checks.begin_batch()

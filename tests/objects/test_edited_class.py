@@ -16,9 +16,8 @@ from restarts import EXPIRY, FEE, FIX, LARGE, RESULT, STRUCTURES, Machine, bank_
 import geraft
 from geraft.common.time_limits import time_limits
 from geraft.errors import ClassEdited, CommandFailed, NodeStopped, OutcomeUnknown, Refused, StorageFailed
+from geraft.objects import idle_snapshots, outcome_record
 from geraft.objects.replay_check import VARIABLE
-from geraft.runtime.snapshots import idle_snapshots
-from geraft.storage import outcome_record
 from geraft.testing.cluster import free_addresses, wait_until
 
 
@@ -337,7 +336,7 @@ def test_attributes_are_compared_at_the_state_checks_of_a_cluster(tmp_path: Path
         index = bank.with_options(timeout_seconds=30).deposit.commit("bob", 5)
         parts = bank.node.raft_node._runtime.parts
         bank.wait_until_applied(index)
-        parts.applier.run(lambda: parts.user_class.default_hash(), 60, TimeoutError)  # as a state check does
+        parts.applier.run(lambda: parts.extension.default_hash(), 60, TimeoutError)  # as a state check does
         bank.wait_until_applied(bank.close.commit("bob"))
         first.crash()
     with pytest.raises(ClassEdited, match="another value in the attribute balances"):

@@ -266,7 +266,7 @@ def test_voters_that_all_lack_pages_fall_back_to_equal_states(cluster: StoppedCl
 
 def falls_back_with_user_code(directory: Path) -> bool:
     """Return whether a starting node looks for damaged snapshots to skip, if its class has commands of a user."""
-    app = Mock(app=Mock(user_class=Mock(has_user_code=True)))
+    app = Mock(app=Mock(_geraft_user_class=Mock(has_user_code=True)))
     with closing(store_of(directory)) as storage:
         return bool(DatabasesExtension(app, app).before_restore(storage.open(), storage.read))
 

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import re
+import socket
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
-from runtime_parts import ROOT
+from runtime_parts import FOREVER_SECONDS, QUICK, ROOT, wait_until
 
-from geraft import RaftApp, SimpleRaftApp, to_raft_app
+from geraft import RaftApp, RaftNode, SimpleRaftApp, SqliteStorage, to_raft_app
 from geraft.kv import KeyValueApp, commands
+from geraft.names import split_address
 from geraft.objects.app import ObjectApp
 from geraft.objects.extension import ObjectExtension
 from geraft.pages.extension import DatabasesExtension
 from geraft.replicated.space_needs import REMOVES
-from geraft.runtime.extension import ExtendsNode, NodeExtension, extension_of
+from geraft.runtime.extension import AppFilesDamaged, ExtendsNode, NodeExtension, extension_of
+from geraft.runtime.node_view import NodeView
 from geraft.sql import DatabaseApp
 from geraft.structures import Structures
+from geraft.testing.cluster import free_addresses
+from geraft.threads.native import native_ident
 
 
 class Echo(SimpleRaftApp):
@@ -121,3 +129,151 @@ def test_raft_app_of_a_user_may_keep_a_namespace_in_its_attribute_app() -> None:
     app = OwnAdapter()
     app.app = AnswersEverything()
     assert type(extension_of(app)) is NodeExtension
+
+
+# The order of the hooks, as geraft/runtime/startup/lifecycle.py describes it
+
+APPLIER_HOOKS = {"before_restore", "on_start", "before_batch", "after_batch", "after_replay", "before_stop", "on_stop"}
+LOOP_HOOKS = {"on_writes", "before_append", "after_append", "after_turn", "on_tick", "on_leader_change"}
+
+
+class Recorded(Echo, ExtendsNode):
+    """Records the calls of its own methods and of its extension's hooks, with their threads.
+
+    replay_index: the result of on_start.
+    """
+
+    def __init__(self, replay_index: int = 0) -> None:
+        self.replay_index = replay_index
+        self.calls: list[str] = []
+        self.threads: dict[str, set[int]] = {}
+        self.before: dict[str, Any] = {}
+        """Functions to call once before a method or a hook, by its name."""
+
+    def note(self, name: str) -> None:
+        self.calls.append(name)
+        self.threads.setdefault(name, set()).add(native_ident())
+        self.before.pop(name, bool)()
+
+    def first_calls(self, *names: str) -> list[str]:
+        return [name for name in dict.fromkeys(self.calls) if name in names]
+
+    def restore(self, snapshot: bytes | None) -> None:
+        self.note("restore")
+
+    def snapshot(self) -> bytes:
+        self.note("snapshot")
+        return b"state"
+
+    def process_write(self, request: bytes, entry_index: int) -> bytes:
+        self.note("process_write")
+        return b"%d" % entry_index
+
+    def _geraft_extension(self, outer: object) -> NodeExtension:
+        extension = NodeExtension()
+        extension.is_editable = True
+        hooks = {name: getattr(extension, name) for name in {*APPLIER_HOOKS, *LOOP_HOOKS, "on_abandon"}}
+        hooks |= {"on_start": self._start, "before_stop": lambda: True}
+        for name, hook in hooks.items():
+            setattr(extension, name, partial(self._call, name, hook))
+        return extension
+
+    def _start(self, node: NodeView) -> int:
+        self.node = node
+        return self.replay_index
+
+    def _call(self, name: str, hook: Any, *arguments: Any) -> Any:
+        self.note(name)
+        return hook(*arguments)
+
+
+def node_of(app: Recorded, directory: Path, members: dict[str, str], id: str = "n1") -> RaftNode:
+    storage = SqliteStorage(directory / id / "log.db")
+    return RaftNode(to_raft_app(app), storage, id=id, bootstrap=members, config=QUICK)
+
+
+def is_listening(address: str) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(split_address(address)) == 0
+
+
+def write_without_last_snapshot(directory: Path, members: dict[str, str]) -> int:
+    """Run a node for one write, and return the index of that write."""
+    app = Recorded()
+    app.before["before_stop"] = lambda: 1 / 0
+    with node_of(app, directory, members) as node:
+        return int(node.apply(b"first"))
+
+
+def test_node_calls_the_hooks_in_the_documented_order(tmp_path: Path) -> None:
+    members = {"n1": free_addresses(1)[0]}
+    app = Recorded(write_without_last_snapshot(tmp_path, members))
+    listening = []
+    for name in ("on_start", "after_replay", "on_writes", "before_stop"):
+        app.before[name] = lambda: listening.append(is_listening(members["n1"]))
+    with node_of(app, tmp_path, members) as node:
+        node.apply(b"second")
+    start = ["before_restore", "restore", "on_start", "before_batch", "process_write", "after_batch", "after_replay"]
+    assert app.calls[: len(start)] == start
+    writing = ["on_writes", "before_append", "after_append"]
+    assert app.first_calls(*writing) == writing
+    assert app.calls[-4:] == ["before_stop", "snapshot", "on_abandon", "on_stop"]
+    assert listening == [False, False, True, False]
+    (applier,) = set().union(*(app.threads[name] for name in APPLIER_HOOKS))
+    (hub,) = set().union(*(app.threads[name] for name in LOOP_HOOKS))
+    assert len({applier, hub, native_ident()}) == 3
+
+
+@pytest.mark.parametrize("hook", ["before_restore", "on_start", "after_replay"])
+def test_failed_start_closes_the_extension_and_leaves_the_log_unchanged(hook: str, tmp_path: Path) -> None:
+    members = {"n1": free_addresses(1)[0]}
+    app = Recorded(write_without_last_snapshot(tmp_path, members))
+
+    def stored() -> object:
+        with closing(SqliteStorage(tmp_path / "n1" / "log.db")) as storage:
+            return storage.open()
+
+    before = stored()
+    app.before[hook] = lambda: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        node_of(app, tmp_path, members).start()
+    assert app.calls[-3:] == [hook, "on_abandon", "on_stop"]
+    assert stored() == before
+
+
+def test_repair_replaces_the_state_without_a_second_start(tmp_path: Path) -> None:
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    apps = {id: Recorded() for id in members}
+
+    def find_damage() -> None:
+        raise AppFilesDamaged("a file is gone")
+
+    with ExitStack() as stack:
+        nodes = {id: stack.enter_context(node_of(app, tmp_path, members, id)) for id, app in apps.items()}
+        leader_id = nodes["n1"].wait_for_leader()
+        damaged_id = min(members.keys() - {leader_id})
+        app = apps[damaged_id]
+        app.before["process_write"] = find_damage
+        nodes[leader_id].apply(b"first")
+        wait_until(lambda: app.calls.count("restore") == 2)
+        nodes[damaged_id].apply(b"second")
+        wait_until(lambda: app.calls.count("process_write") >= 2)
+        moments = ("before_restore", "restore", "on_start", "process_write", "on_abandon")
+        seen = [name for name in app.calls if name in moments]
+    assert seen[:6] == ["before_restore", "restore", "on_start", "process_write", "restore", "process_write"]
+
+
+def test_delayed_call_waits_for_the_start_and_ends_with_the_node(tmp_path: Path) -> None:
+    members = {"n1": free_addresses(1)[0]}
+    app = Recorded(write_without_last_snapshot(tmp_path, members))
+    node = node_of(app, tmp_path, members)
+    ran_in: list[bool] = []
+
+    def ask() -> None:
+        app.node.call_later(0.001, lambda: ran_in.append(node.running))
+        app.node.call_later(FOREVER_SECONDS, lambda: None)
+
+    app.before["before_batch"] = ask
+    with node:
+        assert wait_until(lambda: ran_in) == [True]
+    assert all(greenlet.dead for greenlet in node._runtime.life.greenlets)

@@ -37,7 +37,7 @@ class MemoryStore(SimpleRaftApp):
     """The page store of the only database, and the structures beside it. A crash loses its content."""
 
     has_data_files = False
-    user_class = ObjectApp(Structures).user_class
+    _geraft_user_class = ObjectApp(Structures)._geraft_user_class
 
     def __init__(self) -> None:
         self.context = SimpleNamespace(feature_level=1, elapsed_seconds=0.0, generation=0)

@@ -109,7 +109,7 @@ class LeaseHolder:
 
     def read_past(self, request: bytes) -> bytes | None:
         times, commands = zip(*self.log[self.holder.index :], strict=True)
-        return self.holder.app.read_past(request, PendingEntries(commands, times, len(self.log), self.run))
+        return self.holder.app._geraft_read_past(request, PendingEntries(commands, times, len(self.log), self.run))
 
     def committed(self, keys: Sequence[str]) -> dict[str, Any]:
         return read_answer(self.leader.app.process_read(encode("cache_get", CACHE, list(keys))))

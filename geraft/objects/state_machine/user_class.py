@@ -25,7 +25,14 @@ SMALL_STATE_SHARE = 0.005
 class UserClassChecks:
     """Records the outcomes and digests of each batch of entries, and decides when a snapshot should spare a replay.
 
-    Implements UserClassApp, which documents the members. The methods take the object's lock themselves.
+    ObjectExtension calls the methods on the applier's thread, unless they state otherwise. They take the object's lock
+    themselves.
+
+    object_name: the name under which the class is replicated.
+    has_user_code: whether the user's class defines commands or time_passed.
+    default_hash, make_adapter: as in NodeExtension. There is no default hash if the class defines state_hash.
+    describe_variables: a function that returns a warning about the class attributes and global variables that commands
+    have changed, or "". Any thread may call it.
     """
 
     def __init__(
@@ -59,10 +66,12 @@ class UserClassChecks:
 
     @property
     def command_index(self) -> int:
+        """The last entry that has called a command of the user."""
         return self._last.command_index
 
     @property
     def state_bytes(self) -> int:
+        """The size of the state when it was last encoded."""
         return self._copier.state_bytes
 
     def way_out(self, index: int) -> str:
@@ -87,6 +96,8 @@ class UserClassChecks:
         self._user_code.outer.begin_batch()
 
     def end_batch(self, index: int) -> tuple[bytes, bool]:
+        """Note that the entries up to index are applied. Return their outcomes for the record, or b"" if there are
+        none, and whether a call has failed."""
         outcomes = self._check.outcomes or {}
         self._user_code.outer.end_batch()
         if self._user_code.has_unreported_variables:
@@ -117,6 +128,8 @@ class UserClassChecks:
     # Snapshots that spare a replay
 
     def end_replay(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        """Return whether the node must make a snapshot, as another node could compute a different state from the
+        replayed entries. Raises ClassEdited. The arguments are those of wants_snapshot."""
         if not self._check.is_overridden:
             return False
         try:
@@ -126,6 +139,10 @@ class UserClassChecks:
             return False
 
     def wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        """Return whether a snapshot would spare the user's code a replay. Raise an error if it would lose data.
+
+        snapshot_index: the index of the node's newest snapshot. feed_indexes: the positions of the consumers of feeds.
+        """
         last = self._last
         if max(last.command_index, last.time_index) <= snapshot_index:
             return False

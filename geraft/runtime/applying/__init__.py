@@ -13,7 +13,6 @@ state_hash_checker  compares hashes of the state with the majority's
 costly_entries      verdicts about commands that may exhaust the nodes
 deadlines           passes log time to the app, and reports its next deadline
 app_disk            commits and resumes apps that store their state on their own disk
-outcomes            stores the outcomes of a user's class
 retries             repeats failed calls to the app with growing pauses
 pauses              the waits of the thread, which other threads can end
 progress            how far the app has applied the log

@@ -20,7 +20,6 @@ from geraft.runtime.applying.batches import BatchApplier, LogReplaced
 from geraft.runtime.applying.callbacks import ApplierEvents, ClusterAccess, NodeLinks, SnapshotMaker
 from geraft.runtime.applying.costly_entries import CostlyEntries
 from geraft.runtime.applying.installer import Installer
-from geraft.runtime.applying.outcomes import OutcomeRecorder
 from geraft.runtime.applying.pauses import Pauses, Stopped
 from geraft.runtime.applying.progress import Progress
 from geraft.runtime.applying.retries import NeedsRepair, Retrier
@@ -173,7 +172,6 @@ class Applier(WorkerThread):
             on_replaced=self._on_state_replaced,
             label=label,
         )
-        self.outcomes = OutcomeRecorder(extension.user_class, self.retrier)
         if hasattr(app, "leader_first"):  # a public attribute, so a user's app may have it too
             app.leader_first = costly
 
@@ -308,7 +306,6 @@ class Applier(WorkerThread):
         self.recent.wake()
         if self._app_disk is not None:
             self._app_disk.close()
-        self.outcomes.close()
         self._extension.on_stop()
 
     # Pauses -----------------------------------------------------------------------------------------------------------
@@ -374,6 +371,10 @@ class Applier(WorkerThread):
         """Run the function on the applier's thread, between two work items. Any thread."""
         self.queue.put(run)
 
+    def call_with_retries(self, called: str, call: Callable[[], None], index: int) -> None:
+        """Call the function until it succeeds, as Retrier.call does. On the applier's thread."""
+        self.retrier.call(called, call, index)
+
     def work(self, item: Any) -> bool:
         if self._is_dropping:
             self.drop(item)
@@ -432,7 +433,6 @@ class Applier(WorkerThread):
                 answer_calls(proposal, replies, work.first_index, some_failed=self.batches.some_failed)
         else:
             self.do_idle_work()  # on a follower, it is reads that wait for these entries
-        self.outcomes.report()
         if self.batches.deadlines.wants_time:
             self.batches.deadlines.report_if_changed(self.time)
         self._links.events.applied(work.last_index)
@@ -444,7 +444,7 @@ class Applier(WorkerThread):
     def _apply_entries(self, work: ApplyWork, replies: list[Any] | None) -> None:
         """Apply the entries that must be read from the store, and then those that the work item holds."""
         apply = self._apply_and_record if self.recent.wanted else self._apply
-        self.outcomes.begin()
+        self._extension.before_batch()
         index = work.first_index
         in_memory_from = work.batches[0].first_index if work.batches else work.last_index + 1
         while index < in_memory_from:
@@ -454,7 +454,7 @@ class Applier(WorkerThread):
             if index < in_memory_from:
                 self._complete(batch)
                 self._links.events.applied(index - 1)
-                self.outcomes.begin()
+                self._extension.before_batch()
         for batch in work.batches:
             apply(batch, replies)
         self._complete(batch)
@@ -477,7 +477,7 @@ class Applier(WorkerThread):
         """Store what the entries up to the end of the batch have produced, before anyone is answered."""
         if self._app_disk is not None:
             self._app_disk.commit(batch.last_entry, self.cluster_state)
-        self.outcomes.store(batch)
+        self._extension.after_batch(batch)
 
     # Snapshots and quarantine -----------------------------------------------------------------------------------------
 

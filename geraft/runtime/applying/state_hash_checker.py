@@ -73,8 +73,7 @@ class StateHashChecker:
         self._label = label
         self._links = links
         self._makes = overrides_state_hash(app)
-        user_class = None if self._makes else extension.user_class
-        self._default_hash = user_class.default_hash if user_class is not None else None
+        self._default_hash = None if self._makes else extension.default_hash
         self.seconds = 0.0
         self._proved: StateHash | None = None
         """The majority's hash from a check of whole states, kept until this node has finished computing its own

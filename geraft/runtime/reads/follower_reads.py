@@ -144,9 +144,9 @@ class FollowerReads:
     def ask_commit_index(self) -> None:
         """Ask the leader for its commit index, if this follower has later entries than it knows to be committed.
 
-        Call this when lease reads are forwarded. The answer to a query of a database names an entry that this follower
-        must apply, and to ask only then would take a second round trip. For the same reason the request does not wait
-        for an earlier one.
+        Call this when lease reads are forwarded. An answer may name an entry that this follower must apply before its
+        caller goes on, and to ask only then would take a second round trip. For the same reason the request does not
+        wait for an earlier one.
         """
         raft = self._raft
         if raft.commit_index < raft.log.last_entry.index and self._questions_in(raft.term) is not None:

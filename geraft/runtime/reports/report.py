@@ -18,7 +18,6 @@ from geraft.core.membership import Birth, Configuration, advice_after_data_loss,
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
 from geraft.names import printable
-from geraft.replicated.user_class import UserClassApp
 from geraft.runtime.disk_reserve import DiskReport
 from geraft.runtime.reports.measurements import Measurements, Timings, failed_calls
 from geraft.runtime.reports.status import (
@@ -212,8 +211,6 @@ class StatusReporter:
         refers_to_files = newest is not None and parts.extension.shared_bytes(newest.index) > 0
         if disk_warning := explain_disk(parts.disk.report, state_bytes, refers_to_files=refers_to_files):
             explanation += f"; {disk_warning}"
-        if parts.user_class is not None and (variables_warning := parts.user_class.describe_variables()):
-            explanation += f"; {variables_warning}"
         backup = parts.applier.cluster_state.feeds.of_backup
         # The core learns of applied entries only after their callers. This index is read before the other indexes, so
         # that they cover it: CostlyEntries relies on that.
@@ -248,7 +245,7 @@ class StatusReporter:
             hub_stalls=parts.stalls.count,
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
-            app=_name_of(parts.app, parts.user_class),
+            app=_name_of(parts.app),
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,
             wire_version=WIRE_VERSION,
@@ -296,10 +293,8 @@ class StatusReporter:
         )
 
 
-def _name_of(app: RaftApp, user_class: UserClassApp | None) -> str:
-    """Return the name of the app as its author knows it: the name of its class or of the replicated object."""
-    if user_class is not None:
-        return f"object {user_class.object_name}"
+def _name_of(app: RaftApp) -> str:
+    """Return the name of the app as its author knows it: the name of its class."""
     adapted = getattr(app, "app", app)  # a SimpleRaftApp
     return type(adapted).__name__
 

@@ -1,16 +1,15 @@
 """Creates, lists, fetches and deletes the snapshots of a node.
 
 snapshot_manager    makes snapshots by copy or fold
-last_snapshot       the snapshot that a node with a user's class makes as it stops
-idle_snapshots      the snapshots that it makes when its commands pause
+last_snapshot       the snapshot that a node makes as it stops, if its app's code may be edited
 snapshot_catalogue  which snapshots exist, are readable, and may be deleted
 snapshot_fetch      a snapshot that streams from the leader into the app
 
 A snapshot is made in three steps:
 
 1. The app copies its state on the applier, or folds it on the snapshot manager. The manager then measures size and
-   checksum. Structures and the key-value store are not copied: the manager encodes them while commands change a layer
-   above them (structures/base/snapshots.py, kv/snapshots.py, replicated/layered_dict.py).
+   checksum. A large state need not be copied: the manager can encode it while commands change a layer above it
+   (replicated/layered_dict.py).
 2. The core makes the snapshot's record: index, term, members, size, CRC-32 and the ClusterState. The log writer stores
    it in the log store, in order with the entries. A record is written after the snapshot's bytes are durable, and is
    deleted before them.

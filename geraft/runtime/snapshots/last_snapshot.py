@@ -1,8 +1,7 @@
-"""The snapshot that a node makes when it stops.
+"""The snapshot that a node makes when it stops, if the app's code may be edited before the next start.
 
-The user may edit the replicated class before the next start. With this snapshot, the edited class need not apply old
-entries. The snapshot is made after the node loop has ended and the app has applied its last entry, so it is recorded
-without the core.
+With this snapshot, the edited code need not apply old entries. The snapshot is made after the node loop has ended and
+the app has applied its last entry, so it is recorded without a step of the core.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from geraft.core.compaction import describe_created
 from geraft.core.effects import RecordSnapshot
 from geraft.core.events import SnapshotCreated
 from geraft.threads.native import monotonic
-from geraft.threads.waiters import Waiter, fail, finish
+from geraft.threads.waiters import Waiter, run_and_answer
 
 if TYPE_CHECKING:
     from geraft.runtime.startup.node_components import NodeComponents
@@ -23,14 +22,13 @@ log = Logger(__name__)
 
 
 def make_last_snapshot(parts: NodeComponents) -> None:
-    """Make a snapshot if the user's code has applied entries since the newest snapshot. This is the applier's last
-    task."""
+    """Make a snapshot if the app's extension wants one. This is the applier's last task."""
     applier, catalogue = parts.applier, parts.snapshot_manager.catalogue
-    index, newest_index = applier.last_whole_index, catalogue.newest_index
-    if parts.user_class is None or index <= newest_index or not parts.snapshot_manager.ended:
+    index = applier.last_whole_index
+    if index <= catalogue.newest_index or not parts.snapshot_manager.ended:
         return
     try:
-        if not parts.store_opener.is_open or not parts.user_class.wants_snapshot(newest_index, applier.feed_indexes):
+        if not parts.store_opener.is_open or not parts.extension.before_stop():
             return
         store = parts.app.copy_snapshot(index)
         # After the time limit, another process may have the directory.
@@ -53,23 +51,15 @@ def make_last_snapshot(parts: NodeComponents) -> None:
 
 def make_snapshot_before_kill(parts: NodeComponents, deadline: float) -> None:
     """Make a snapshot of a running node if its stop would make one. Blocks until then, or until the deadline."""
-    user_class = parts.user_class
-    if user_class is None or not parts.has_user_code:
+    if not parts.extension.is_editable:
         return
     is_wanted = Waiter()
-
-    def decide() -> None:
-        newest_index = parts.snapshot_manager.catalogue.newest_index
-        try:
-            finish([is_wanted], [user_class.wants_snapshot(newest_index, parts.applier.feed_indexes)])
-        except Exception as error:
-            fail([is_wanted], error)
 
     def result_of(waiter: Waiter) -> object:
         return waiter.result(max(deadline - monotonic(), 0.0), lambda: TimeoutError("the time ran out"))
 
     try:
-        parts.applier.queue.put(decide)
+        parts.applier.run_soon(lambda: run_and_answer(is_wanted, parts.extension.before_stop))
         if result_of(is_wanted):
             result_of(parts.snapshot_manager.request())
     except Exception as error:

@@ -1,16 +1,34 @@
 """Start, stop and failure of a node. A node starts once and ends once, even if some of its components hang.
 
+The names in brackets are the hooks of the app's NodeExtension. tests/runtime/test_extension.py checks their order.
+
+A node starts in this order (NodeRuntime._begin):
+
+1. The log writer opens the store, and checks or initialises it.
+2. The applier ends the read lease of an earlier process, and opens the app's files [before_restore]. It restores the
+   app from its own disk, or from the newest snapshot that is readable and that the hook has not excluded.
+3. The hub creates the core, the transport and the node loop, but starts none of them.
+4. The applier starts the extension [on_start]. If that asks for a replay, the applier applies these entries
+   [before_batch, after_batch, after_replay]. An error fails the start, and the log is then unchanged.
+5. The transport starts, and the node asks the other members whether it may run.
+6. The node accepts calls, and its loop begins [the hooks for calls].
+
+From step 3 on, a node repairs damaged files of its app if the cluster has another voter. The applier enters quarantine
+and drops entries, the loop fetches a snapshot, and the applier installs that snapshot and goes on. The extension is not
+started again. Without another voter, the only repair is an older snapshot in step 2.
+
 A node ends in this order, whether it is stopped or fails:
 
-1. It announces the end through the health service and the signal node_stopping. On a regular stop, a node that runs a
-   user's class applies the commands in its log, a leader transfers its leadership, and a follower returns its read
-   lease.
+1. It announces the end through the health service and the signal node_stopping. On a regular stop, a node whose app's
+   code may be edited applies the commands in its log, a leader transfers its leadership, and a follower returns its
+   read lease.
 2. The node loop ends, and with it the core. The stall detector no longer watches the hub for this node.
 3. Quiescence ends, the inbox closes, and every waiting caller gets an answer.
 4. After those answers have been sent, the transport stops. Then the signal node_stopped is sent.
 5. The threads that work for the app end after their queued work: applier, snapshots, reads, log reads, signals. Calls
-   that wait for a hanging app get an error. On a regular stop, the applier first makes a snapshot if a user's class
-   has applied entries. Then the lease server ends.
+   that wait for a hanging app get an error. On a regular stop, the applier may first make a snapshot [before_stop]. It
+   then closes the app's files [on_abandon, on_stop]. If it hangs, only on_abandon is called. Then the lease server
+   ends.
 6. The log writer ends last, because the other threads may still write, and closes the store.
 7. The node releases its hub.
 
@@ -48,7 +66,7 @@ from geraft.threads.waiters import Waiter, fail, finish
 log = Logger(__name__)
 
 LEAVE_SECONDS = 2.0
-"""Time limit for a failing node to end its loop, answer its callers and leave the network (steps 2 to 4 above)."""
+"""Time limit for a failing node to end its loop, answer its callers and leave the network (steps 2 to 4 of its end)."""
 TEAR_DOWN_SECONDS = 5.0
 """Time limit for releasing everything after a start that has failed or was stopped."""
 SETTLE_POLL_SECONDS = 0.002
@@ -60,7 +78,7 @@ HANG_MESSAGES = {
     "log_reader": "a read of the log store hangs; its thread is abandoned",
 }
 """The log message for each worker thread that does not end in time when the node stops, by component name (step 5
-above)."""
+of its end)."""
 
 
 class Phase(Enum):
@@ -262,6 +280,24 @@ class Lifecycle:
             raise self.ended()
         hub.post(run, *args)
 
+    def call_later(self, seconds: float, run: Callable[[], None]) -> None:
+        """Run a function on the hub after this time, and not before the node runs. Does nothing if it ends first."""
+
+        def wait_and_run() -> None:
+            gevent.sleep(seconds)
+            while self.phase is Phase.STARTING:
+                gevent.sleep(seconds)
+            run()
+
+        def spawn() -> None:
+            if self.offline is None:
+                alive = [greenlet for greenlet in self.greenlets if not greenlet.dead]
+                self.greenlets = [*alive, gevent.spawn(wait_and_run)]
+
+        if (hub := self.hub) is not None:
+            with suppress(NodeStopped):
+                hub.post(spawn)
+
     def ended(self) -> NodeStopped:
         """Return the error for calls that arrive before the node has started or after it has ended."""
         because = f": {self.cause}" if self.cause is not None else ""
@@ -290,7 +326,7 @@ class Lifecycle:
         self.failed(greenlet.exception or GeraftError("a greenlet of the node ended"))
 
     def go_offline(self, timeout_seconds: float) -> None:
-        """End the node loop, answer all callers and stop the transport (steps 2 to 4 in the module docstring).
+        """End the node loop, answer all callers and stop the transport (steps 2 to 4 of a node's end).
 
         Runs on the hub. A second call waits until the first has finished.
         """
@@ -365,11 +401,11 @@ class Lifecycle:
             if self.phase is Phase.RUNNING:
                 self._report_unhealthy()
                 self.parts.dispatcher.send(signals.node_stopping)
-                if self.parts.has_user_code:
+                if self.parts.extension.is_editable:
                     self._return_read_lease(timeout_seconds / 8)  # a follower ignores new commands from here on
                     self._settle_log(timeout_seconds / 8)
                 self.transfer_leadership((deadline - monotonic()) / 2)
-                if self.parts.has_user_code and self.parts.raft.process.needs_exclusive_lease:
+                if self.parts.extension.is_editable and self.parts.raft.process.needs_exclusive_lease:
                     self._settle_log(timeout_seconds / 8)  # the writes during the wait for the end of the lease
                 self._return_read_lease(timeout_seconds / 8)
             with self._lock:
@@ -448,7 +484,7 @@ class Lifecycle:
             pass  # the node is ending already; without a transfer the other members elect a leader after a timeout
 
     def _tear_down(self, timeout_seconds: float) -> None:
-        """Stop and release all components, whatever state they are in (steps 2 to 7 in the module docstring).
+        """Stop and release all components, whatever state they are in (steps 2 to 7 of a node's end).
 
         Each component gets a share of the time limit, so a hanging component does not use up all of it. May be called
         again.
@@ -465,7 +501,12 @@ class Lifecycle:
             except Exception as error:
                 log.warning("node %s did not leave the network in time: %s", self._label, error)
         self._send_stopped_signal()
-        if self.phase is Phase.STOPPING and self.offline is not None and self.offline.is_set() and parts.has_user_code:
+        if (
+            self.phase is Phase.STOPPING
+            and self.offline is not None
+            and self.offline.is_set()
+            and parts.extension.is_editable
+        ):
             parts.applier.give_up_retries()
             parts.snapshot_manager.stop(left(0.3))
             parts.applier.queue.put(partial(make_last_snapshot, parts))

@@ -41,7 +41,7 @@ from geraft.runtime.loop.quiescence import Quiescence, QuiescenceTransport
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver, log_from
 from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.loop.tick_schedule import TickSchedule
-from geraft.runtime.node_view import LoopView, NodeView
+from geraft.runtime.node_view import CallLater, LoopView, NodeView
 from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reads.feeds import AppliedLog
 from geraft.runtime.reads.lease_publisher import LeasePublisher, end_earlier_lease
@@ -117,7 +117,6 @@ class NodeComponents:
     ) -> None:
         self.app = app
         self.extension = extension = extension_of(app)
-        self.user_class = extension.user_class
         self.storage = storage
         self.label = label
         self.entry = EntryState()
@@ -176,11 +175,6 @@ class NodeComponents:
     def _spans(self, name: str) -> TraceSpans:
         return TraceSpans(name, partial(self.dispatcher.send, signals.write_traced))
 
-    @property
-    def has_user_code(self) -> bool:
-        """Whether the app runs commands of a user's class. If so, the node makes a snapshot when it stops."""
-        return self.user_class is not None and self.user_class.has_user_code
-
     def recover_app(self, state: StoredState) -> Snapshot | None:
         """Restore the app, as restore_app does. On the applier's thread."""
         self._end_earlier_lease()
@@ -226,7 +220,9 @@ class NodeComponents:
             snapshots=usable,
             log_time=self._anchor.resumed_time(max(self.store_opener.log_time, applier.time), now_seconds, wall_us),
             applied_index=applied_index,
-            edited_index=edited_index_at_start(applied_index, applier.feed_indexes) if self.has_user_code else 0,
+            edited_index=edited_index_at_start(applied_index, applier.feed_indexes)
+            if self.extension.is_editable
+            else 0,
             check_mode=state_check_mode(self.app, is_advisory=applier.hash_checker.is_advisory),
             retention=self.feed_retention.begin(identity.store_id, state.last_entry.index),
             is_newcomer=is_newcomer,
@@ -372,8 +368,8 @@ class NodeComponents:
             calls.propose_in_sessions,
         )
 
-    def start_extension(self) -> None:
-        """Give the app's extension its view of the node. On the applier's thread, after connect()."""
+    def start_extension(self, call_later: CallLater) -> int:
+        """Call the extension's on_start, and return its result. On the applier's thread, after connect()."""
         view = NodeView(
             label=self.label,
             snapshots_path=self.storage.snapshots_path,
@@ -383,8 +379,9 @@ class NodeComponents:
             snapshots=self.snapshot_manager,
             wall_clock=self._wall_clock,
             disk_reserve_bytes=lambda: self.disk.wanted_bytes,
+            call_later=call_later,
         )
-        self.extension.on_start(view)
+        return self.extension.on_start(view)
 
     def enable_quiescence(
         self,

@@ -76,7 +76,7 @@ def usable_snapshots(state: StoredState, restored: Snapshot | None) -> list[Snap
 
 
 def edited_index_at_start(applied_index: int, feed_indexes: Iterable[int]) -> int:
-    """Return the entry up to which followers get a snapshot, as the user's class may have been edited since the stop.
+    """Return the entry up to which followers get a snapshot, as the app's code may have been edited since the stop.
 
     That is the last applied entry, unless a feed needs earlier entries: a feed must not lose entries at each restart.
     The first entry is always withheld, so a new member, which has no feed yet, starts from a snapshot.

@@ -454,7 +454,7 @@ class SimulatedParts(NodeComponents):
             why_refused=lambda peer: "",
             readiness_changed=lambda reason: None,
         )
-        self.start_extension()
+        self.start_extension(self._server.later)
         self.applier_events.server = self._server
         self.applier_events.on_installed = self._installed
         publisher = self.lease_reads.publisher

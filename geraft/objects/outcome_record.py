@@ -1,6 +1,6 @@
 """OutcomeRecord: the files in which a node keeps the outcomes of the entries that it has applied.
 
-A restarted node compares its replay with them (objects/replay_check.py, which also defines the bodies). The files are
+A restarted node compares its replay with them (replay_check.py, which also defines the bodies). The files are
 named outcomes-1, outcomes-2 and so on, and lie beside the snapshots. A file ends after FILE_BYTES, or at damage.
 A file is a sequence of blocks, one for each batch of applied entries, with big-endian numbers:
 
