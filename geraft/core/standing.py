@@ -94,10 +94,14 @@ def has_moved(raft: RaftState, listed: Mapping[str, str], advertise: str) -> boo
 def committed_configuration_index(raft: RaftState) -> int:
     """Return the index of the latest configuration that is known to be committed. Any thread.
 
-    A leader appends a configuration only after the previous one is committed, so this needs no commit index.
+    A leader appends a configuration only after the previous one is committed, so this needs no commit index. Any
+    thread may call the function.
     """
-    log = raft.log
-    return log.configuration_at(max(raft.commit_index, log.configuration_index - 1))[0]
+    commit_index = raft.commit_index  # read first, as no later step replaces the entries up to it
+    indexes = [index for index, _ in list(raft.log.configurations)]
+    if indexes and indexes[-1] > commit_index:
+        indexes.pop()
+    return max(indexes, default=0)
 
 
 def objection_to(

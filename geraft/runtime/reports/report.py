@@ -124,13 +124,14 @@ class StatusReporter:
         """The leader and the members."""
         raft = self._parts.raft
         configuration = self.configuration
-        leader = configuration.members.get(raft.leader_id)
+        term, leader_id = raft.term, raft.leader_id
+        leader = configuration.members.get(leader_id)
         if leader is not None and leader.id == raft.id and leader.address.endswith(":0"):
             leader = leader._replace(address=self._life.reached_at)  # it listens on any free port
         return ClusterInfo(
             cluster_id=self._parts.identity.cluster_id,
-            term=raft.term,
-            leader_id=raft.leader_id,
+            term=term,
+            leader_id=leader_id,
             leader_address=leader.address if leader is not None else "",
             members=tuple(configuration.members[id] for id in sorted(configuration.members)),
             learners=configuration.learners,
@@ -286,7 +287,7 @@ class StatusReporter:
     def _peers(self) -> tuple[PeerStatus, ...]:
         heard_at, quiescence = self._heard_at, self._parts.quiescence
         if quiescence is not None:
-            heard_at = {peer: max(at, quiescence.seen_at(peer)) for peer, at in list(heard_at.items())}
+            heard_at = {peer: max(at, quiescence.seen_at(peer)) for peer, at in heard_at.copy().items()}
         due_index = self._parts.monitor.recent_commits.due_index(self._parts.clock())
         return peer_statuses(
             self._parts.raft, self.configuration, heard_at, self._all_refusals(), self.carriers, monotonic(), due_index
@@ -371,7 +372,7 @@ def explain_change(raft: Raft) -> str:
         return f"given up: {change.given_up}"
     behind = [
         f"{id} still lacks {raft.log.last_entry.index - progress.match_index} entries (round {way.round})"
-        for id, way in list(change.catching_up.items())
+        for id, way in change.catching_up.copy().items()
         if not way.done and (progress := raft.progress_of(id)) is not None
     ]
     return ", ".join(behind) or "a step waits to be committed"
