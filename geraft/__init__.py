@@ -1,6 +1,55 @@
-"""geraft: a Raft toolkit on gevent whose whole API is plain blocking calls.
+"""geraft is a Raft toolkit with a plain blocking API. Your Python processes share replicated, durable state, and
+survive the loss of a machine without a database server beside them.
 
-Public names and modules are imported at their first use, so `import geraft` is fast.
+    import geraft
+
+    class Counter(geraft.ReplicatedObject):
+        def __init__(self):
+            self.value = 0
+
+        @geraft.command
+        def increase(self):
+            self.value += 1
+            return self.value
+
+    with geraft.open("data", Counter, id="n1", members={"n1": "127.0.0.1:7001"}) as counter:
+        print(counter.increase())  # returns when a majority of the nodes has the entry on disk
+
+Users import the following modules. All other packages are internal, and say so. The manual begins at docs/index.md.
+
+The toolkit replicates any state machine:
+
+    geraft             RaftApp, SimpleRaftApp, RaftNode, Config and the log stores
+    geraft.client      the client, for processes without a node
+    geraft.errors      the errors, each of which says whether the call may still take effect
+    geraft.signals     events of a node, such as a change of leader, a commit or a snapshot
+    geraft.plugins     the loading of plugins, and helpers for their authors
+    geraft.tracing     a hook for tracing writes
+    geraft.feeds       all applied commands in order, for consumers
+    geraft.rights      access rules for keys
+    geraft.storage     all that a log store of your own needs, with geraft.files
+    geraft.security    at_rest for the encryption of stored data, and secret for a cluster's credentials
+    geraft.service     a node on your own gRPC server
+
+The applications are state machines that are built on the toolkit:
+
+    geraft.objects     replicated objects of your own classes, which geraft.open runs
+    geraft.structures  dicts, caches, locks, queues, elections and scheduled jobs
+    geraft.db          SQLite databases with transactions, for Django, SQLAlchemy and scripts
+    geraft.sites       the settings of a web site that uses the structures and databases
+    geraft.sql         a SQLite database whose statements are the commands
+    geraft.kv          a small key-value store
+
+The tools work with both:
+
+    geraft.web         helpers for web frameworks
+    geraft.webhook     delivery of a feed to a URL
+    geraft.words       descriptions of commands for people
+    geraft.recovery    a new cluster from the data of a surviving node
+    geraft.testing     test clusters, checkers and the simulator
+
+The command `geraft --help` lists the tools for operators. Names and modules are imported at their first use, so
+`import geraft` is fast.
 """
 
 TYPE_CHECKING = False  # as in typing, which would take longer to import than all of this

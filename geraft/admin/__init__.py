@@ -1,4 +1,4 @@
-"""Code that the command line (geraft.cli) shares with plugins such as geraft-web.
+"""Internal. Code that the command line (geraft.cli) shares with plugins such as geraft-web.
 
 command         building blocks of verbs: groups, parameter types, options, errors as one line
 early_command   runs the command of a site before the site's own code opens the node

@@ -1,4 +1,4 @@
-"""Calls of users and clients on their way into a node.
+"""Internal. Calls of users and clients on their way into a node.
 
 requests.py     calls, admin requests and their waiters; consistency levels of reads
 membership.py   membership changes, as RaftNode, OpenedNode and Client offer them

@@ -1,4 +1,5 @@
-"""The command line `geraft`. SECTIONS lists its verbs; the module of a verb is loaded when the verb is called.
+"""Internal. The command line `geraft`. SECTIONS lists its verbs; the module of a verb is loaded when the verb is
+called.
 
 serve           runs a node of the key-value store or of an app
 status, monitor, config, membership     status, settings and members of running nodes

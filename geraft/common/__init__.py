@@ -1,4 +1,4 @@
-"""Modules that all other packages may import.
+"""Internal. Modules that all other packages may import.
 
 lazy.py               names of a package that are imported at their first use
 environment.py        reading values from environment variables and command lines

@@ -1,4 +1,4 @@
-"""The Raft algorithm: pure and deterministic. Events go in, effects come out.
+"""Internal. The Raft algorithm: pure and deterministic. Events go in, effects come out.
 
 This package uses no gevent, gRPC, disk, clock or global random state: time arrives as `Tick`, randomness as a
 `random.Random`. Each module imports only modules listed above it.

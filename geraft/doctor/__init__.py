@@ -1,4 +1,4 @@
-"""Diagnosis of a machine and a cluster for `geraft doctor`: each problem with advice.
+"""Internal. Diagnosis of a machine and a cluster for `geraft doctor`: each problem with advice.
 
 Most modules have two functions: probe() collects facts and returns a report, check() yields the findings in it.
 

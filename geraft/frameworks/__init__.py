@@ -1,4 +1,4 @@
-"""Internal code that the plugins for Django and Flask share, so that both kinds of sites behave alike.
+"""Internal. Code that the plugins for Django and Flask share, so that both kinds of sites behave alike.
 
 site_store    opens the replicated object of a site, and applies the site's options for calls
 own_class     keeps the settings alone from opening the directory of a site's own class

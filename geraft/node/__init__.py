@@ -1,4 +1,4 @@
-"""The node as users hold it, and how the processes of a machine share it.
+"""Internal. The node, whose classes users import from geraft, and how the processes of a machine share it.
 
 raft_node        RaftNode: one server of a cluster
 raft_host        RaftHost: the nodes of many groups in one process

@@ -1,4 +1,4 @@
-"""The databases of geraft.db on the nodes: pages and write leases. Nodes run none of the callers' SQL.
+"""Internal. The databases of geraft.db on the nodes: pages and write leases. Nodes run none of the callers' SQL.
 
 app          DatabasesApp: the state machine of a node whose app is Structures, and which also holds databases
 extension    DatabasesExtension: the hooks by which the node serves the write leases and the files

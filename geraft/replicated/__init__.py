@@ -1,4 +1,4 @@
-"""The contents of log entries and snapshots beside the app's own state. They are equal on every node.
+"""Internal. The contents of log entries and snapshots beside the app's own state. They are equal on every node.
 
 encoding.py          entries, configurations and snapshot records as bytes
 cluster_state.py     geraft's own replicated state: sessions, log time, feeds, access rules, feature level, identity

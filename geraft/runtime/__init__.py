@@ -1,4 +1,4 @@
-"""Threads and greenlets of a node. They pass events to the core and carry out its effects.
+"""Internal. Threads and greenlets of a node. They pass events to the core and carry out its effects.
 
 The node loop is the only greenlet that calls the core. Writes reach it through its inbox; the log writer makes them
 durable, the applier passes them to the app and answers their callers.

@@ -1,5 +1,7 @@
 """Certificates, tokens and encryption of stored data. Nothing here opens a connection.
 
+Users import at_rest and secret. The other modules are internal.
+
 tls             Tls: certificate, key and trusted authorities of a process; reloads changed files
 secret          SecretTls: credentials derived from the secret of a cluster
 identity        which member or client a certificate names, and its role

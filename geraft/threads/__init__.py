@@ -1,4 +1,4 @@
-"""Hubs, queues and wake-ups between native threads and greenlets.
+"""Internal. Hubs, queues and wake-ups between native threads and greenlets.
 
 A node and a client run in gevent hubs of their own, each on a native thread. Their callers are native threads, or
 greenlets of any hub. A call enters by an Inbox or by HubCallbacks, its answer leaves by a Waiter; each wakes the other

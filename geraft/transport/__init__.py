@@ -1,4 +1,4 @@
-"""Messages between the members of a cluster, and between clients and nodes.
+"""Internal. Messages between the members of a cluster, and between clients and nodes.
 
 The package uses only the core's data types. It sees its node through one interface, `services.Services`.
 

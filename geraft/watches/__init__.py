@@ -1,4 +1,5 @@
-"""How callers wait for changes, such as a changed key in a dict or the key-value store, or their turn in a queue.
+"""Internal. How callers wait for changes, such as a changed key in a dict or the key-value store, or their turn in a
+queue.
 
 topics         topics and their encoding; the notifications of a batch of entries, for the leader
 notifications  wait_for, which polls a condition, and notify, which makes waiting callers poll at once

@@ -1,4 +1,4 @@
-"""The interactive display of `geraft monitor`. Its data comes from geraft.admin.watcher.
+"""Internal. The interactive display of `geraft monitor`. Its data comes from geraft.admin.watcher.
 
 interactive connects the other modules, and runs until the user quits
 screen      Screen: what the terminal shows, and the effect of each key

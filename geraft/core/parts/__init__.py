@@ -1,4 +1,5 @@
-"""The parts of RaftState. Each owns the state of one topic, and has the methods that keep the invariants of that state.
+"""Internal. The parts of RaftState. Each owns the state of one topic, and has the methods that keep the invariants of
+that state.
 
 A part has no reference to RaftState or to another part, and sends nothing. Rules that span several parts are functions
 in the modules of geraft.core. To add state, add it to the part of its topic, or add a part. State that only a leader

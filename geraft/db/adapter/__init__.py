@@ -1,4 +1,4 @@
-"""The interface and the errors of the standard `sqlite3` module over APSW, for any file or VFS.
+"""Internal. The interface and the errors of the standard `sqlite3` module over APSW, for any file or VFS.
 
 connection.py   SqliteConnection: cursors, callbacks, settings and copies
 base.py         its base class: opening, transactions, and the methods that a subclass overrides

@@ -1,4 +1,4 @@
-"""The parts of ObjectApp (geraft/objects/app.py), which runs a replicated object on a node.
+"""Internal. The parts of ObjectApp (geraft/objects/app.py), which runs a replicated object on a node.
 
 Each module uses only those above it:
 

@@ -1,4 +1,4 @@
-"""The page store of a database: append-only files with its pages, which only the applier writes.
+"""Internal. The page store of a database: append-only files with its pages, which only the applier writes.
 
 names        the paths in the directory `databases`
 open_files   OpenFiles: reads and verifies the blocks of data files, and marks damage

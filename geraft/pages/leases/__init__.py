@@ -1,4 +1,4 @@
-"""The queues for the write leases of geraft.db, which are in memory only.
+"""Internal. The queues for the write leases of geraft.db, which are in memory only.
 
 The base version of a commit decides whether it is accepted (docs/hazards.md). A lease only makes writers wait instead
 of conflicting, so it needs no log entry.

@@ -1,4 +1,4 @@
-"""The snapshots of a node with databases.
+"""Internal. The snapshots of a node with databases.
 
 stream      the full format, which members, backups and the snapshots of small clusters have
 references  the format of a snapshot that refers to the node's data files, and its conversion to the full format

@@ -1,4 +1,4 @@
-"""Passes committed entries to the app, and checks the resulting state.
+"""Internal. Passes committed entries to the app, and checks the resulting state.
 
 applier             the thread: takes work items in order, passes them to its parts, and answers the callers
 callbacks           the interfaces through which the applier calls the rest of the node

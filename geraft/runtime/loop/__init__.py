@@ -1,4 +1,4 @@
-"""The node loop, which is the only greenlet that calls the core, and the handlers of the core's effects.
+"""Internal. The node loop, which is the only greenlet that calls the core, and the handlers of the core's effects.
 
 node_loop         takes the items of the inbox, and passes each to the core or to its handler
 loop_events       how events of other threads reach the inbox, and which of them wake the loop

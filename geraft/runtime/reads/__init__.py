@@ -1,4 +1,4 @@
-"""Serves reads, waits for topics, and serves feeds.
+"""Internal. Serves reads, waits for topics, and serves feeds.
 
 read_workers      threads that run process_read
 inline_reads      stale and lease reads in the calling thread

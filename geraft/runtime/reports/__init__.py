@@ -1,4 +1,4 @@
-"""Status, readiness, signals and measurements of a node.
+"""Internal. Status, readiness, signals and measurements of a node.
 
 readiness          the known causes for which this node is not ready
 recent_commits     the entries that a member must hold in order to keep up

@@ -1,4 +1,4 @@
-"""Creates, lists, fetches and deletes the snapshots of a node.
+"""Internal. Creates, lists, fetches and deletes the snapshots of a node.
 
 snapshot_manager    makes snapshots by copy or fold
 last_snapshot       the snapshot that a node makes as it stops, if its app's code may be edited

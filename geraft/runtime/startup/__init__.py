@@ -1,4 +1,4 @@
-"""Start, stop and settings of a node, and its entry into a cluster.
+"""Internal. Start, stop and settings of a node, and its entry into a cluster.
 
 lifecycle        the order in which a node starts, stops and fails
 node_components  creates a node's components in the order of their dependencies, for nodes and for the simulator

@@ -1,4 +1,4 @@
-"""The parts that all structures share.
+"""Internal. The parts that all structures share.
 
 state            StructureState: names, deadlines and state hash on the nodes
 snapshots        the state after one entry, encoded while later commands change it

@@ -1,4 +1,4 @@
-"""Structures that hold values: dicts, caches, sets, lists, counters and others.
+"""Internal. Structures that hold values: dicts, caches, sets, lists, counters and others.
 
 dicts            Dict
 dict_state       the state of dicts, with their commands and queries

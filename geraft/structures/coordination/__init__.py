@@ -1,4 +1,4 @@
-"""Structures that coordinate processes: locks, elections, barriers, scheduled jobs and rate limits.
+"""Internal. Structures that coordinate processes: locks, elections, barriers, scheduled jobs and rate limits.
 
 lease_state    leases on the nodes
 lease_renewer  renewal of the leases of a process, by a thread of its own

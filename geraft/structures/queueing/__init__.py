@@ -1,4 +1,4 @@
-"""Queues, and the workers that process their messages.
+"""Internal. Queues, and the workers that process their messages.
 
 queues          Queue and Message
 queue_state     ready, delayed, taken and dead messages on the nodes

@@ -1,4 +1,5 @@
-"""Chaos: real node processes under load and faults, and a check of all recorded calls. `geraft chaos` runs it.
+"""Internal. Chaos: real node processes under load and faults, and a check of all recorded calls. `geraft chaos` runs
+it.
 
 plan.py      the faults, their times and their targets, all determined by one seed
 faults.py    applies the faults: signals to processes; links cut, slowed and broken

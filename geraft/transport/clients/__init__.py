@@ -1,4 +1,4 @@
-"""Calls of clients, on both ends of their connections.
+"""Internal. Calls of clients, on both ends of their connections.
 
 call_client          client side of writes and reads: batches, answers, broken connections; over gRPC
 call_client_frames   client side in frames, the usual form; and requests for the leader

@@ -1,4 +1,4 @@
-"""Messages between the members of a cluster.
+"""Internal. Messages between the members of a cluster.
 
 peer                 link to one other member: sends requests and checks replies
 peer_streams         streams of a link: when they are opened and what they queue; their form over gRPC

@@ -1,4 +1,4 @@
-"""Encodings, sockets and errors that both ends of a connection use.
+"""Internal. Encodings, sockets and errors that both ends of a connection use.
 
 wire             the core's messages as protobuf, and their validation
 frames           messages in frames on a socket

@@ -1,4 +1,4 @@
-"""The port of a node: it accepts connections, authorizes callers and limits their load.
+"""Internal. The port of a node: it accepts connections, authorizes callers and limits their load.
 
 port               accepts connections and recognises their protocol
 tls_terminator     TLS on the port: authentication, and rejection with a reason
