@@ -15,7 +15,7 @@ from typing import NoReturn
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
-from geraft.runtime.extension import ExtendsNode, NodeExtension, extension_of
+from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of
 from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
     CHUNK_BYTES,
@@ -151,7 +151,7 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     return (TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
 
 
-class _SimpleAppAdapter(RaftApp, ExtendsNode):
+class _SimpleAppAdapter(RaftApp, OffersExtras):
     def __init__(self, app: SimpleRaftApp, repository: SnapshotRepository | None) -> None:
         self.app = app
         self._given = repository

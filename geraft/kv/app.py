@@ -22,7 +22,7 @@ from geraft.replicated.space_needs import ADDS, REMOVES, SpaceNeed
 from geraft.replicated.state_hash import IncrementalStateHash, encode_hash
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
-from geraft.runtime.extension import ExtendsNode, NodeExtension
+from geraft.runtime.extension import NodeExtension, OffersExtras
 from geraft.simple import SimpleRaftApp
 from geraft.watches.changes import KeyChanges, WatchPosition
 
@@ -73,7 +73,7 @@ class _KeyValueExtension(NodeExtension):
             return ADDS
 
 
-class KeyValueApp(SimpleRaftApp, ExtendsNode):
+class KeyValueApp(SimpleRaftApp, OffersExtras):
     """The state machine of the key-value store. Keys are text, values bytes; geraft.kv.commands encodes commands and
     queries.
 

@@ -35,13 +35,13 @@ from geraft.objects.values import ClassMismatch, Malformed
 from geraft.replicated.pending_entries import PendingEntries, passed_entries
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
-from geraft.runtime.extension import ExtendsNode
+from geraft.runtime.extension import OffersExtras
 from geraft.simple import SimpleRaftApp
 
 log = Logger(__name__)
 
 
-class ObjectApp(SimpleRaftApp, ExtendsNode):
+class ObjectApp(SimpleRaftApp, OffersExtras):
     """Runs a replicated object on a node that you create yourself: RaftNode(to_raft_app(ObjectApp(Bank)), ...).
 
     geraft.open does this for you.

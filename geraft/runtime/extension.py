@@ -168,8 +168,8 @@ class NodeExtension:
     log, and followers get a snapshot in place of the entries from before the start."""
 
 
-class ExtendsNode(ABC):
-    """Base class of a RaftApp or SimpleRaftApp that has an extension."""
+class OffersExtras(ABC):
+    """Base class of a RaftApp or SimpleRaftApp that has an extension. Public apps show this name among their bases."""
 
     @abstractmethod
     def _geraft_extension(self, outer: object) -> NodeExtension:
@@ -187,7 +187,7 @@ def extension_of(app: object) -> NodeExtension:
 
 
 def _offered_by(app: object, outer: object) -> NodeExtension | None:
-    # The app itself need not be an ExtendsNode: a user's wrapper may pass on all attributes of one by __getattr__.
-    offer = getattr(app, ExtendsNode._geraft_extension.__name__, None)
+    # The app itself need not be an OffersExtras: a user's wrapper may pass on all attributes of one by __getattr__.
+    offer = getattr(app, OffersExtras._geraft_extension.__name__, None)
     extension = offer(outer) if callable(offer) else None
     return extension if isinstance(extension, NodeExtension) else None

@@ -26,7 +26,7 @@ from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
 from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
-from geraft.runtime.extension import ExtendsNode, NodeExtension
+from geraft.runtime.extension import NodeExtension, OffersExtras
 from geraft.simple import FileRepository
 from geraft.sql.hashes import hash_sample
 from geraft.sql.light_calls import REFUSED_ANSWER, CostlyCall
@@ -102,7 +102,7 @@ class _SqlExtension(NodeExtension):
         return CHANGES
 
 
-class DatabaseApp(DiskRaftApp, ExtendsNode):
+class DatabaseApp(DiskRaftApp, OffersExtras):
     """One node's copy of a Database, for RaftNode and RaftHost. geraft.open creates it by itself.
 
     node = RaftNode(DatabaseApp(), SqliteStorage("n1/log.db"), ...)

@@ -19,7 +19,7 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.extension import ObjectExtension
 from geraft.pages.extension import DatabasesExtension
 from geraft.replicated.space_needs import REMOVES
-from geraft.runtime.extension import AppFilesDamaged, ExtendsNode, NodeExtension, extension_of
+from geraft.runtime.extension import AppFilesDamaged, NodeExtension, OffersExtras, extension_of
 from geraft.runtime.node_view import NodeView
 from geraft.sql import DatabaseApp
 from geraft.structures import Structures
@@ -80,7 +80,7 @@ def test_own_adapter_of_a_user_has_the_extension_of_its_simple_app_only() -> Non
 
 
 def test_misspelt_offer_is_an_error() -> None:
-    class Misspelt(Echo, ExtendsNode):
+    class Misspelt(Echo, OffersExtras):
         def _geraft_extensions(self, outer: object) -> NodeExtension:
             return NodeExtension()
 
@@ -137,7 +137,7 @@ APPLIER_HOOKS = {"before_restore", "on_start", "before_batch", "after_batch", "a
 LOOP_HOOKS = {"on_writes", "before_append", "after_append", "after_turn", "on_tick", "on_leader_change"}
 
 
-class Recorded(Echo, ExtendsNode):
+class Recorded(Echo, OffersExtras):
     """Records the calls of its own methods and of its extension's hooks, with their threads.
 
     replay_index: the result of on_start.
