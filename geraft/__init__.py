@@ -23,7 +23,7 @@ The toolkit replicates any state machine:
     geraft.client      the client, for processes without a node
     geraft.errors      the errors, each of which says whether the call may still take effect
     geraft.signals     events of a node, such as a change of leader, a commit or a snapshot
-    geraft.plugins     the loading of plugins, and helpers for their authors
+    geraft.plugins     the loading of plugins; geraft.plugin_helpers is for their authors
     geraft.tracing     a hook for tracing writes
     geraft.feeds       all applied commands in order, for consumers
     geraft.rights      access rules for keys

@@ -15,23 +15,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from geraft.common.lazy import DelayedInterrupt, lazy_exports
+from geraft.common.lazy import DelayedInterrupt
 from geraft.errors import ConfigError
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
-
-    from geraft.common.logs import Logger as Logger
-    from geraft.threads.forked_greenlets import daemon_thread as daemon_thread
-else:  # `geraft --help` lists the plugins, and loads neither logging nor gevent
-    __getattr__, __dir__ = lazy_exports(
-        globals(), {"geraft.common.logs": ["Logger"], "geraft.threads.forked_greenlets": ["daemon_thread"]}
-    )
-
-_Receiver = TypeVar("_Receiver", bound=Callable[..., object])
 
 GROUP = "geraft.plugins"
 """Callables without arguments that connect receivers to geraft.signals. The first node of a process calls them."""
@@ -88,16 +79,6 @@ def switch_off(*names: str) -> None:
     Has the same effect as the environment variable GERAFT_PLUGINS_OFF.
     """
     _off.update(names or ("all",))
-
-
-def ignores_attached(receiver: _Receiver) -> _Receiver:
-    """Mark a function or a method as a receiver that needs only the signals of nodes in its own process.
-
-    A process that is attached to the node of another process does not fetch signals for such a receiver. If the
-    process fetches them for another receiver, the marked one gets them too, so it must still check its sender.
-    """
-    receiver._geraft_ignores_attached = True  # type: ignore[attr-defined]
-    return receiver
 
 
 def load_plugins_once() -> None:

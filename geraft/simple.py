@@ -221,7 +221,7 @@ class _SimpleAppAdapter(RaftApp, OffersExtras):
         self._copies[index] = copy
 
     def _geraft_extension(self, outer: object) -> NodeExtension:
-        return extension_of(self.app)
+        return extension_of(self.app, outer)
 
     def begin_chunks(self, snapshot_index: int) -> Callable[[], Iterable[bytes]]:
         """Copy the app's state, and return a function that makes the chunks of its snapshot."""

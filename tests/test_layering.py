@@ -17,7 +17,7 @@ TOOLKIT = [
     "core",
     "errors names app signals config rights files common pb",
     "threads",
-    "calls plugins tracing watches feeds replicated storage security",
+    "calls plugins plugin_helpers tracing watches feeds replicated storage security",
     "transport",
     "runtime",
     "simple client backups node service",

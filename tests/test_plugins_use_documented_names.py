@@ -56,7 +56,7 @@ CARELESS_PLUGIN = """
 import geraft.threads.native
 from geraft import RaftNode, signals, tracing
 from geraft.config import whole_number
-from geraft.plugins import Logger
+from geraft.plugin_helpers import Logger
 
 def started(node: RaftNode | None) -> None:
     from geraft.common.logs import Logger as Internal

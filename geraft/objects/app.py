@@ -91,7 +91,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         return self._live.context
 
     def _geraft_extension(self, outer: object) -> ObjectExtension:
-        return ObjectExtension(self._geraft_user_class)
+        return ObjectExtension(self._geraft_user_class, outer)
 
     # Steps
 

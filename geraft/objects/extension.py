@@ -26,16 +26,20 @@ class ObjectExtension(NodeExtension):
     """The extension of an ObjectApp. NodeExtension documents the hooks.
 
     It records nothing if the class has no code of the user, or if the node has no directory.
+
+    outer: the app that the node runs. The class is checked only if `outer.app` is the ObjectApp. A wrapper that hides
+    it may lack what the checks need, such as copy_snapshot.
     """
 
     _node: NodeView
     _idle_snapshots: IdleSnapshots
 
-    def __init__(self, checks: UserClassChecks) -> None:
+    def __init__(self, checks: UserClassChecks, outer: object) -> None:
         self._checks = checks
         self._record: OutcomeRecord | None = None
-        self.is_editable = checks.has_user_code
-        self.default_hash = checks.default_hash
+        self._is_checked = getattr(getattr(outer, "app", None), "_geraft_user_class", None) is checks
+        self.is_editable = self._is_checked and checks.has_user_code
+        self.default_hash = checks.default_hash if self._is_checked else None
         self.make_adapter = checks.make_adapter
 
     # Start and stop
@@ -99,6 +103,8 @@ class ObjectExtension(NodeExtension):
     # Reports
 
     def on_status(self, status: NodeStatus) -> NodeStatus:
+        if not self._is_checked:
+            return status
         explanation = "; ".join(filter(None, [status.explanation, self._checks.describe_variables()]))
         return replace(status, app=f"object {self._checks.object_name}", explanation=explanation)
 
@@ -106,4 +112,4 @@ class ObjectExtension(NodeExtension):
         return self._checks.way_out(index)
 
     def needs_newer_code(self) -> bool:
-        return self._checks.take_missing_method()
+        return self._is_checked and self._checks.take_missing_method()

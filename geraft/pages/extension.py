@@ -39,7 +39,7 @@ class DatabasesExtension(ObjectExtension):
     _leases: WriteLeaseHandler
 
     def __init__(self, app: DatabasesApp, outer: object) -> None:
-        super().__init__(app.app._geraft_user_class)
+        super().__init__(app.app._geraft_user_class, outer)
         self._app = app
         self._is_wrapped = outer is not app
         self._file_care: FileCare | None = None

@@ -129,8 +129,8 @@ class DiskReserve:
         if not default_bytes:
             return DiskReport()
         reserve_bytes = self.wanted_bytes or default_bytes
-        room = self._extension.upkeep_room() if reserve_bytes >= default_bytes else UpkeepRoom()
-        return DiskReport(free_bytes, reserve_bytes, *room)
+        room = self._extension.upkeep_room() if reserve_bytes >= default_bytes else None
+        return DiskReport(free_bytes, reserve_bytes, *(room or UpkeepRoom()))
 
     def fitting(self, raft: Raft, calls: list[Call]) -> list[Call]:
         """Return the writes for which the cluster has room, and fail the others. For a leader's node loop."""

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from geraft.app import RaftApp
 from geraft.errors import StorageCorrupt, StorageError
-from geraft.replicated.space_needs import CHANGES, SpaceNeed, UpkeepRoom
+from geraft.replicated.space_needs import CHANGES, SpaceNeed
 
 if TYPE_CHECKING:  # an app that runs without a node loads neither gevent nor the core
     from geraft.calls.requests import Call
     from geraft.core.entries import EntryBatch
     from geraft.replicated.pending_entries import PendingEntries
+    from geraft.replicated.space_needs import UpkeepRoom
     from geraft.runtime.node_view import NodeView
     from geraft.runtime.reports.status import NodeStatus
     from geraft.storage.base import StoredState
@@ -132,9 +133,9 @@ class NodeExtension:
         """Return the free disk space that a command needs. This runs on the hub, so it must not decode all of it."""
         return CHANGES
 
-    def upkeep_room(self) -> UpkeepRoom:
-        """Return the free space that the app's own files need. This may wait for the disk."""
-        return UpkeepRoom()
+    def upkeep_room(self) -> UpkeepRoom | None:
+        """Return the free space that the app's own files need; None if it has none. This may wait for the disk."""
+        return None
 
     def file_bytes(self) -> int:
         """Return the size of the state in the app's own files."""
@@ -176,13 +177,18 @@ class OffersExtras(ABC):
         """Return a new extension. outer: the app that the node runs, which is this one or a wrapper of it."""
 
 
-def extension_of(app: object) -> NodeExtension:
-    """Return a new extension for a RaftApp or a SimpleRaftApp. No other code searches an app for a private name."""
-    extension = _offered_by(app, app)
+def extension_of(app: object, outer: object = None) -> NodeExtension:
+    """Return a new extension for a RaftApp or a SimpleRaftApp. No other code searches an app for a private name.
+
+    outer: the app that the node runs, if that wraps this one.
+    """
+    extension = _offered_by(app, app if outer is None else outer)
     if extension is None and isinstance(app, RaftApp):
         # A user's own adapter has its SimpleRaftApp in this attribute, like the results of to_raft_app().
         adapted = getattr(app, "app", None)
         extension = None if isinstance(adapted, RaftApp) else _offered_by(adapted, app)
+        if extension is not None:  # the adapter may have commands of its own, which that app would misjudge
+            extension.space_need = NodeExtension().space_need  # type: ignore[method-assign]
     return extension or NodeExtension()
 
 

@@ -26,7 +26,7 @@ from geraft import OpenedNode, RaftNode, signals
 from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
 from geraft.names import printable
-from geraft.plugins import Logger, daemon_thread, ignores_attached
+from geraft.plugin_helpers import Logger, daemon_thread, ignores_attached
 from geraft.words import in_words, is_database_bookkeeping
 
 if TYPE_CHECKING:  # importing this takes a quarter of a second, which nodes without an audit trail need not spend

@@ -21,7 +21,7 @@ from prometheus_client.registry import Collector
 from geraft import Measurements, NodeStatus, OpenedNode, RaftNode, signals
 from geraft.config import from_environment
 from geraft.errors import GeraftError
-from geraft.plugins import Logger, daemon_thread, ignores_attached
+from geraft.plugin_helpers import Logger, daemon_thread, ignores_attached
 
 log = Logger(__name__)
 

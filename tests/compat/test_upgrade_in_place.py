@@ -96,6 +96,18 @@ print(connection.execute("SELECT * FROM t").fetchall())
     assert run_upgraded(program, tmp_path, release_050, ROOT) == "[(7,)]"
 
 
+def test_process_of_0_5_0_first_imports_apps_and_plugins_after_the_upgrade(release_050: Path, tmp_path: Path) -> None:
+    """A worker with the role attach has loaded the toolkit, but neither the app with databases nor a plugin."""
+    program = """
+sys.path[:0] = [f"{directory}/installed/plugins/geraft-{name}" for name in ("audit", "otel", "prometheus")]
+import geraft.node.opened_node, geraft.objects.app, geraft.plugins, geraft.structures.store
+install()
+import geraft.db.connection, geraft.kv.app, geraft.sql.app, geraft_audit, geraft_otel, geraft_prometheus
+print(geraft.__version__)
+"""
+    assert run_upgraded(program, tmp_path, release_050, ROOT) == "0.5.0"
+
+
 @pytest.mark.parametrize("site", [DJANGO, pytest.param(FLASK, marks=pytest.mark.extended)], ids=["Django", "Flask"])
 def test_process_of_0_5_0_opens_no_node_of_two_releases(site: str, release_050: Path, tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=r"NodeStopped: this process has loaded geraft 0\.5\.0.*: restart"):

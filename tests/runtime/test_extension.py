@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 from runtime_parts import FOREVER_SECONDS, QUICK, ROOT, wait_until
 
-from geraft import RaftApp, RaftNode, SimpleRaftApp, SqliteStorage, to_raft_app
+from geraft import RaftApp, RaftNode, ReplicatedObject, SimpleRaftApp, SqliteStorage, command, to_raft_app
 from geraft.kv import KeyValueApp, commands
 from geraft.names import split_address
 from geraft.objects.app import ObjectApp
 from geraft.objects.extension import ObjectExtension
 from geraft.pages.extension import DatabasesExtension
-from geraft.replicated.space_needs import REMOVES
+from geraft.replicated.space_needs import CHANGES, REMOVES
 from geraft.runtime.extension import AppFilesDamaged, NodeExtension, OffersExtras, extension_of
 from geraft.runtime.node_view import NodeView
 from geraft.sql import DatabaseApp
@@ -77,6 +77,26 @@ def test_own_adapter_of_a_user_has_the_extension_of_its_simple_app_only() -> Non
     assert type(extension_of(adapter)) is ObjectExtension
     adapter.app = to_raft_app(adapter.app)
     assert type(extension_of(adapter)) is NodeExtension
+
+
+def test_own_adapter_of_a_user_has_the_default_need_of_space() -> None:
+    adapter = OwnAdapter()
+    adapter.app = KeyValueApp()
+    assert extension_of(adapter).space_need(b"a command of the adapter") == CHANGES
+
+
+class Tally(ReplicatedObject):
+    @command
+    def add(self) -> None:
+        pass
+
+
+def test_class_is_checked_unless_a_wrapper_hides_it_behind_its_attribute_app() -> None:
+    wrapper: Any = Wrapper(to_raft_app(ObjectApp(Tally)))
+    assert extension_of(wrapper).is_editable
+    wrapper.app = wrapper._wrapped
+    assert not extension_of(wrapper).is_editable
+    assert extension_of(wrapper).default_hash is None
 
 
 def test_misspelt_offer_is_an_error() -> None:

@@ -1,0 +1,23 @@
+"""Helpers for the authors of plugins (docs/plugins.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from geraft.common.logs import Logger
+from geraft.threads.forked_greenlets import daemon_thread
+
+__all__ = ["Logger", "daemon_thread", "ignores_attached"]
+
+_Receiver = TypeVar("_Receiver", bound=Callable[..., object])
+
+
+def ignores_attached(receiver: _Receiver) -> _Receiver:
+    """Mark a function or a method as a receiver that needs only the signals of nodes in its own process.
+
+    A process that is attached to the node of another process does not fetch signals for such a receiver. If the
+    process fetches them for another receiver, the marked one gets them too, so it must still check its sender.
+    """
+    receiver._geraft_ignores_attached = True  # type: ignore[attr-defined]
+    return receiver
