@@ -339,8 +339,8 @@ def test_rule_33_command_that_the_lease_file_misses_causes_a_stale_read(
     worker: Worker, nodes: LinkedNodes, monkeypatch: pytest.MonkeyPatch, commit: Callable[[Worker], None]
 ) -> None:
     publisher = nodes["n3"].node.raft_node._runtime.parts.lease_reads.publisher
-    may_change, overlooks = publisher._may_change_databases, OVERLOOKS[commit]
-    monkeypatch.setattr(publisher, "_may_change_databases", lambda one: may_change(one) and not overlooks(one))
+    may_change, overlooks = publisher._may_change_files, OVERLOOKS[commit]
+    monkeypatch.setattr(publisher, "_may_change_files", lambda one: may_change(one) and not overlooks(one))
     worker.may_store.clear()
     commit(worker)
     assert worker.read() == (OLD, False)
