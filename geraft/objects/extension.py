@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from geraft.app import RaftApp
 from geraft.objects.state_machine.user_class import UserClassChecks
 from geraft.runtime.extension import NodeExtension
 
@@ -37,7 +38,8 @@ class ObjectExtension(NodeExtension):
     def __init__(self, checks: UserClassChecks, outer: object) -> None:
         self._checks = checks
         self._record: OutcomeRecord | None = None
-        self._is_checked = getattr(getattr(outer, "app", None), "_geraft_user_class", None) is checks
+        adapted = getattr(outer, "app", None) if isinstance(outer, RaftApp) else None
+        self._is_checked = getattr(adapted, "_geraft_user_class", None) is checks
         self.is_editable = self._is_checked and checks.has_user_code
         self.default_hash = checks.default_hash if self._is_checked else None
         self.make_adapter = checks.make_adapter

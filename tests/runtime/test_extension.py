@@ -145,6 +145,12 @@ def test_simple_app_of_a_user_may_keep_anything_in_its_attribute_app(held: objec
     assert type(extension_of(to_raft_app(simple))) is NodeExtension
 
 
+def test_object_app_may_keep_a_lazy_proxy_in_its_attribute_app() -> None:
+    app: Any = ObjectApp(Tally)
+    app.app = RaisesForEverything()
+    assert extension_of(to_raft_app(app)).is_editable
+
+
 def test_raft_app_of_a_user_may_keep_a_namespace_in_its_attribute_app() -> None:
     app = OwnAdapter()
     app.app = AnswersEverything()
