@@ -96,6 +96,20 @@ print(connection.execute("SELECT * FROM t").fetchall())
     assert run_upgraded(program, tmp_path, release_050, ROOT) == "[(7,)]"
 
 
+@pytest.mark.extended
+def test_flask_site_of_0_5_0_first_uses_a_cache_and_limits_after_the_upgrade(release_050: Path, tmp_path: Path) -> None:
+    program = f"""{FLASK}
+store().node.wait_for_leader(60)
+install()
+from geraft_flask.cache import GeraftCache
+from geraft_flask.rate_limits import GeraftStorage
+with app.app_context():
+    GeraftCache().set("key", "value")
+    print(GeraftCache().get("key"), GeraftStorage().incr("visitor", 600))
+"""
+    assert run_upgraded(program, tmp_path, release_050, ROOT) == "value 1"
+
+
 def test_process_of_0_5_0_first_imports_apps_and_plugins_after_the_upgrade(release_050: Path, tmp_path: Path) -> None:
     """A worker with the role attach has loaded the toolkit, but neither the app with databases nor a plugin."""
     program = """

@@ -14,6 +14,7 @@
 extension     Geraft, current_geraft
 settings      GERAFT_DIRECTORY and the others
 site_nodes    the node that the settings describe, with or without the extension
+proxies       the objects behind Flask's proxies
 own_writes    the cookie that lets visitors see their own writes
 answers       HTTP responses for errors of geraft
 databases     the site's node and requests, for SQLAlchemy and geraft.db

@@ -40,8 +40,9 @@ from geraft.structures.base.handle import without_stale_reads
 from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import NUMBERS
 from geraft.threads.native import monotonic
-from geraft_flask.extension import object_of, own_name, secret_keys_of, without_proxy
+from geraft_flask.extension import object_of, own_name, secret_keys_of
 from geraft_flask.fills import batch_fills_of, batching_names
+from geraft_flask.proxies import without_proxy
 
 log = Logger(__name__)
 

@@ -20,13 +20,13 @@ from geraft_flask.answers import answer_errors
 from geraft_flask.commands import command_for
 from geraft_flask.databases import mark_requests
 from geraft_flask.own_writes import watch_visits
+from geraft_flask.proxies import without_proxy
 from geraft_flask.settings import read_settings
 from geraft_flask.site_nodes import has_node, node_of
 
 if TYPE_CHECKING:
     from geraft.testing.memory import MemoryCluster
 
-T = TypeVar("T")
 Object = TypeVar("Object", bound=ReplicatedObject)
 
 
@@ -165,11 +165,6 @@ def object_of(app: Flask) -> Any:
     if not has_node(app):
         raise RuntimeError("this site has no Geraft extension and no GERAFT_DIRECTORY: set it, and call Geraft(app)")
     return node_of(without_proxy(app)).store()
-
-
-def without_proxy(value: T) -> T:
-    """Return the present object of a proxy such as current_app or current_geraft; any other value unchanged."""
-    return cast(T, value._get_current_object()) if isinstance(value, LocalProxy) else value
 
 
 current_geraft = cast(Structures, LocalProxy(lambda: object_of(current_app)))

@@ -21,7 +21,8 @@ from geraft.errors import GeraftError
 from geraft.frameworks.site_cache import SiteCache, add_up
 from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import without_stale_reads
-from geraft_flask.extension import object_of, own_name, without_proxy
+from geraft_flask.extension import object_of, own_name
+from geraft_flask.proxies import without_proxy
 
 STORAGE_URI = "geraft://"
 
