@@ -17,6 +17,7 @@ import geraft
 from geraft.common.time_limits import time_limits
 from geraft.errors import ClassEdited, CommandFailed, NodeStopped, OutcomeUnknown, Refused, StorageFailed
 from geraft.objects import idle_snapshots, outcome_record
+from geraft.objects.app import ObjectApp
 from geraft.objects.replay_check import VARIABLE
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -72,6 +73,25 @@ def test_rule_20_node_does_not_start_if_its_replay_differs(
         assert bank.all() == balances
     with machine.run(*base, edit) as bank:
         assert bank.all() == balances
+
+
+def wrapped_bank(*edits: tuple[str, str]) -> geraft.RaftApp:
+    """Return a wrapper that passes all methods and attributes on to the bank's RaftApp."""
+    wrapped = geraft.to_raft_app(ObjectApp(bank_class(*edits)))
+
+    class Wrapper(geraft.RaftApp):
+        def __getattribute__(self, name: str) -> Any:
+            return getattr(wrapped, name)
+
+    Wrapper.__abstractmethods__ = frozenset()
+    return Wrapper()
+
+
+def test_rule_20_replay_of_a_wrapped_class_is_compared(machine: Machine) -> None:
+    with machine.run_and_crash() as bank:
+        use(bank)
+    with pytest.raises(ClassEdited, match=DEPOSIT), machine.open(wrapped_bank(FEE)):
+        pass
 
 
 @pytest.mark.slow
