@@ -24,6 +24,8 @@ QUERY_METHODS = {
     *("birth_in", "cached", "configuration_at", "has_leases"),
     *("progress_of", "refusal_of", "term_at", "was_promoted_by"),
     *("ahead_us", "clock_ahead_seconds", "due_in_seconds", "running_us", "suspect_after_seconds", "suspects"),
+    # Of the RaftView that an extension gets. This test also checks their bodies.
+    *("confirming_term", "elected_at", "has_peers", "is_confirmed_by", "is_only_member", "log_holds"),
 }
 """Methods of the core's objects that change no state."""
 
