@@ -22,6 +22,7 @@ from geraft.cli.recover import ACCEPT
 from geraft.cli.recover import recover as recover_command
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import RecoveryRefused, StorageCorrupt
+from geraft.pages.app import DatabasesApp
 from geraft.pages.extension import DatabasesExtension
 from geraft.pages.files.roots import RootFile
 from geraft.recovery import inspect, recover, verify
@@ -266,7 +267,7 @@ def test_voters_that_all_lack_pages_fall_back_to_equal_states(cluster: StoppedCl
 
 def falls_back_with_user_code(directory: Path) -> bool:
     """Return whether a starting node looks for damaged snapshots to skip, if its class has commands of a user."""
-    app = Mock(app=Mock(_geraft_user_class=Mock(has_user_code=True)))
+    app = Mock(spec=DatabasesApp, app=Mock(_geraft_user_class=Mock(has_user_code=True)))
     with closing(store_of(directory)) as storage:
         return bool(DatabasesExtension(app, app).before_restore(storage.open(), storage.read))
 
