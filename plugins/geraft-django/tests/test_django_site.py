@@ -309,7 +309,7 @@ EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 
 @pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
 def test_settings_in_the_readme_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
-    (code,) = [code for code in EXAMPLES if code.startswith("# settings.py")]
+    code = "".join(code for code in EXAMPLES if code.startswith("# settings.py"))
     given: dict[str, Any] = {}
     exec(code, {"BASE_DIR": Path("/srv/site")}, given)
     assert "geraft_django" in given.pop("INSTALLED_APPS")
@@ -325,7 +325,7 @@ def test_views_in_the_readme_work(cluster: Any) -> None:
     for code in EXAMPLES:
         if not code.startswith("# settings.py"):
             exec(code, names)
-    assert cache.get("front page") == "<p>" and store().dict("accounts")["ann"] == 5
+    assert cache.get("greeting") == "<p>" and store().dict("accounts")["ann"] == 5
 
 
 @pytest.mark.parametrize(

@@ -105,8 +105,8 @@ class Machine:
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Path]:
     """Directory of a site with the settings in the README; only the addresses differ."""
-    (settings,) = [code for code in README.read_text().split("```") if code.startswith("python\n# settings.py")]
-    settings = settings.partition("# settings.py\n")[2].replace("..., ", "")
+    blocks = [code for code in README.read_text().split("```") if code.startswith("python\n# settings.py")]
+    settings = "".join(block.removeprefix("python\n") for block in blocks).replace("..., ", "")
     assert '"/var/lib/shop/n1"' in settings
     settings = settings.replace('"/var/lib/shop/n1"', 'BASE_DIR / os.environ["NODE"]')
     for number, address in enumerate(free_addresses(3), 1):

@@ -33,7 +33,7 @@ LEASE_SECONDS = 6
 WAIT_SECONDS = 90
 
 COLUMNS = [
-    "`later`, django.tasks",
+    "`@task`, `django.tasks`",
     "Celery with `task_acks_late` and `task_reject_on_worker_lost`",
     "Celery by default",
 ]
