@@ -71,6 +71,12 @@ def test_changelog_has_a_dated_section_for_each_release_with_the_newest_first() 
     assert sections[-len(expected) :] == expected  # a release is recorded only after its commit exists
 
 
+def test_each_release_in_the_changelog_uses_the_same_headings_in_the_same_order() -> None:
+    for section in (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1:]:
+        headings = re.findall(r"^### (.*)", section, re.MULTILINE)
+        assert headings == [name for name in ("Action needed", "Added", "Changed", "Fixed") if name in headings]
+
+
 def test_real_changelog_takes_a_release(release: ModuleType, tree: Path) -> None:
     changes = (ROOT / "CHANGELOG.md").read_text().replace("## [Unreleased]\n", "## [Unreleased]\n\n- A door.\n")
     (tree / "CHANGELOG.md").write_text(changes)
