@@ -125,7 +125,7 @@ def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) ->
     run_page(site + mistake + page + end, tmp_path)
 
 
-PAGES_IN_CI = ("operating-a-site", "tutorial-django", "tutorial-flask")
+PAGES_IN_CI = ("operating-a-site", "tutorial-django", "tutorial-flask", "tutorial-state-machine")
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,8 @@ def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(
     page = re.sub(r"```console\n\$ django-admin .*\n```", "", page)
     page = re.sub(r"\$ python manage.py (makemigrations|migrate) .*\n", "", page)
     page = re.sub(r"manage.py dbshell .*", "manage.py geraft data notes", page)
-    for django, flask in re.findall(r"^\| `(.*?)` \| `(.*?)`", page.partition("\n## ")[0], re.MULTILINE):
+    example_site = page.partition("\n## On a laptop")[0]
+    for django, flask in re.findall(r"^\| `(.*?)` \| `(.*?)`", example_site, re.MULTILINE):
         page = page.replace(django, flask)
     assert [step.command for step in steps_of(page) if re.search(r"manage\.py|wsgi", step.command)] == []
     shutil.copy(PROGRAMS / "wall.py", tmp_path)
