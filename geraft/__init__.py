@@ -6,7 +6,6 @@ survive the loss of a machine without a database server beside them.
     class Counter(geraft.ReplicatedObject):
         def __init__(self):
             self.value = 0
-
         @geraft.command
         def increase(self):
             self.value += 1

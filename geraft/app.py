@@ -12,6 +12,7 @@ class MakeSnapshot(Enum):
     """Snapshot request that process_write returns with its answer."""
 
     NONE = "none"
+    """Request no snapshot."""
     COPY = "copy"
     """Snapshot the present state. The node calls copy_snapshot().
 
@@ -27,8 +28,8 @@ class LogTime(NamedTuple):
     elapsed_seconds: the total time for which the cluster has had a leader. Use it for durations: it never decreases,
     and no clock adjustment makes it jump. With a single voter, it also counts the time in which the node did not run.
     wall_seconds: the Unix time, for dates. It decreases if a majority of the clocks was ahead and is corrected.
-    generation: a number that rises each time the cluster is recovered from a single store or restored from a backup.
-    The indexes of the lost entries are then used again, so an identifier that must stay unique needs both the
+    generation: a number that rises each time the cluster is recovered from a single log store or restored from a
+    backup. The indexes of the lost entries are then used again, so an identifier that must stay unique needs both the
     generation and the index.
     """
 
@@ -115,7 +116,7 @@ class RaftApp(ABC):
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
         """Make the snapshot of snapshot_index from an older snapshot and the commands after it.
 
-        requests includes the commands that process_write refused: refuse them again.
+        `requests` includes the commands that process_write refused. They must not change the state here either.
         """
 
     @abstractmethod

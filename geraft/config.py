@@ -100,12 +100,13 @@ class Config:
     election timeout.
     """
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
-    """Minimum time after the last message of its leader before a follower starts an election. Leases depend on it.
+    """Minimum time after the last message of its leader before a follower starts an election. Read leases and exclusive
+    leases depend on it.
 
-    Below 1 s, a busy interpreter may cause elections. A leader steps down if it has had no quorum for this timeout plus
-    acceptable_pause_seconds. A follower that has granted a lease supports no other candidate for this timeout, or for
-    ten heartbeat intervals if that is shorter. When the leader's process ends, the followers hold an election at once,
-    unless that process has ended three times within ten election timeouts.
+    Below 1 s, a busy interpreter may cause elections. A leader steps down if it has had no majority for this timeout
+    plus acceptable_pause_seconds. A follower that has granted the leader a read lease or an exclusive lease supports no
+    other candidate for this timeout, or for ten heartbeat intervals if that is shorter. When the leader's process ends,
+    the followers hold an election at once, unless that process has ended three times within ten election timeouts.
     """
     phi_threshold: float = _tunable(8.0)
     """Threshold of the phi accrual failure detector, at which a follower suspects that the leader has failed.
@@ -118,7 +119,8 @@ class Config:
     """Pause between heartbeats that does not count as a failure of the leader: a garbage collection, a busy
     interpreter."""
     clock_drift_max: float = _tunable(0.1)
-    """Greatest difference in speed between the clocks of two nodes, as a fraction. Leases are shortened by it."""
+    """Greatest difference in speed between the clocks of two nodes, as a fraction. Read leases and exclusive leases are
+    shortened by this fraction."""
     append_bytes_max: int = _tunable(1 * MIB)
     """Maximum size of one AppendEntries message. A single larger entry is sent alone."""
     inflight_messages_max: int = _tunable(64)
@@ -221,7 +223,8 @@ class Config:
     value, a node adds the room that its databases need to free space (docs/storage.md).
     """
     stop_timeout_seconds: float = _tunable(10.0)
-    """Longest duration of a stop, including the transfer of leadership. Pending calls of `later` come first."""
+    """Longest duration of a stop, including the transfer of leadership. Commands that later() has queued are sent
+    before this time begins."""
     read_threads: int = _fixed(4)
     """Number of native threads that run process_read.
 

@@ -79,7 +79,7 @@ class CatchUpFailed(NothingHappened):
 
 
 class TransferFailed(NothingHappened):
-    """The leader kept its role: the transfer did not start, or was aborted before the target was asked to campaign."""
+    """The leader did not change: the transfer did not start, or was aborted before the target was asked to campaign."""
 
 
 class SnapshotFailed(NothingHappened):
@@ -96,15 +96,15 @@ class Unreachable(NothingHappened):
 
 
 class NoFitProcess(Unreachable):
-    """No process runs the node of the opened directory, because the process that should take the node over failed to
-    start it.
+    """No process runs the node of the opened data directory, because the process that should take the node over failed
+    to start it.
 
     The message names that process and its error, such as ClassEdited.
     """
 
 
 class WrongCluster(Unreachable):
-    """The server at an address belongs to a different cluster than the client or the opened directory does.
+    """The server at an address belongs to a different cluster than the client or the opened data directory does.
 
     is_final: whether the call was given up without a retry. That happens if a different cluster answers at all
     addresses, including the address of the directory's own node.
@@ -131,7 +131,7 @@ class ConfigError(Rejected, ValueError):
 
 
 class AccessDenied(Rejected):
-    """The caller lacks the permission. The message names the missing role, or the fault of the certificate."""
+    """The caller lacks the permission. The message names the missing access role, or the fault of the certificate."""
 
 
 class CommandTooLarge(Rejected, ValueError):
@@ -176,7 +176,7 @@ class FeatureLevelTooLow(Refused):
 
 class FeedTaken(Rejected):
     """This consumer lost its feed: another consumer opened it, the feed was dropped, or the cluster was recovered from
-    a backup or a single store."""
+    a backup or a single log store."""
 
 
 class ArgumentRefused(Rejected, TypeError):
@@ -206,7 +206,9 @@ class PartlyApplied(GeraftError):
 
 
 class LeaseLost(GeraftError, RuntimeError):
-    """A lease was not renewed in time, or the leased structure was deleted. Another process may hold the lease now.
+    """The caller has lost a lock, a queue message or a similar claim, which another process may hold now.
+
+    Either the claim lease was not renewed in time, or the structure was deleted.
 
     Work done since the loss may have overlapped with the work of the new holder, unless fencing tokens separate the
     two.
@@ -254,15 +256,15 @@ class AddressInUse(StartRefused):
 
 
 class BootstrapRefused(StartRefused):
-    """The bootstrap list does not fit the cluster in the store, or the store is empty and there is no list."""
+    """The bootstrap list does not fit the cluster in the log store, or the log store is empty and there is no list."""
 
 
 class JoinRefused(StartRefused):
-    """The cluster refuses this node: its store holds other state, or another member has its id or address."""
+    """The cluster refuses this node: its log store holds other state, or another member has its id or address."""
 
 
 class RecoveryRefused(StartRefused):
-    """The store holds no log from which a cluster could be recovered, or its state can't be read."""
+    """The log store holds no log from which a cluster could be recovered, or its state can't be read."""
 
 
 class ClassEdited(StartRefused):
@@ -289,7 +291,7 @@ class StorageError(GeraftError):
 
 
 class StorageLocked(StorageError):
-    """A running process holds the lock of the store.
+    """A running process holds the lock of the log store.
 
     holder: the id of that process.
     address: the address of the node in that process, or "" if its node is not running yet.
@@ -306,14 +308,15 @@ class StorageCorrupt(StorageError):
 
 
 class StorageForeign(StorageError):
-    """The store belongs to another node, cluster or object class, or was not made by geraft."""
+    """The stored data belongs to another node, cluster or object class, or was not made by geraft."""
 
 
 class StoreOutdated(StorageForeign):
-    """The cluster never counts this store again: it was replaced, or it is an older image or a copy.
+    """The cluster permanently refuses this log store, because it was replaced, or is an older disk image or a copy.
 
     reason: the first part of the message, without the advice.
-    can_rejoin: whether the node joins by itself once its files are set aside, as it has the list and a secret.
+    can_rejoin: whether the node joins by itself once its files are set aside, because it has the member list and a
+    secret.
     """
 
     def __init__(self, reason: str, advice: str = "", *, path: str = "", can_rejoin: bool = False) -> None:
@@ -323,7 +326,7 @@ class StoreOutdated(StorageForeign):
 
 
 class StorageFormatTooNew(StorageError):
-    """A newer release of geraft wrote the store."""
+    """A newer release of geraft wrote the stored data."""
 
 
 class StorageFailed(StorageError):

@@ -111,32 +111,33 @@ def open(
     timeout_seconds: float = 30.0,
     backup: ContinuousBackup | str | None = None,
 ) -> Any:
-    """Open the directory of a node, and create it if necessary: run the node, or attach to the process that does.
+    """Start the node of a data directory, or attach to the process that already runs that node.
 
         bank = geraft.open("data", Bank, members={"n1": "10.0.0.1:7001", "n2": ..., "n3": ...})
         bank.deposit("ann", 500)
 
     Every process of the machine can make the same call: the workers of a site, a shell, a script. The first process
-    runs the node, and the others send their calls to that process. When it ends or is killed, another process takes the
-    node over. Log and snapshots are stored in the directory, the log is compacted automatically, and a restarted node
-    continues where it stopped.
+    runs the node, and the others send their calls to that process. When the process that runs the node exits or is
+    killed, another process takes the node over. The data directory is created if necessary, and holds the Raft log and
+    the snapshots. The log is compacted automatically, and a restarted node continues where it stopped.
 
     app: the state machine, which also determines the result.
       For a ReplicatedObject class, or a function that returns such an object, the result is the object. Its attribute
       `node` is the OpenedNode, which is stopped at the end of a `with` block on the object. geraft.sql.Database and
       every other AppHandle work the same way.
       For a SimpleRaftApp, a RaftApp, or a callable that returns one, the result is the OpenedNode.
-    id: the name of the node, which never changes. The default is the id stored in the directory, or else the id of the
-    only member at an address of this machine.
-    members: the first members of a new cluster, as addresses by id. Pass the same mapping on each of them.
+    id: the name of the node, which never changes. The default is the id stored in the data directory, or else the id of
+    the only member at an address of this machine.
+    members: the first members of a new cluster, as addresses by id. Pass the same mapping on each of these members.
     join: addresses of members of an existing cluster to join. Pass it instead of `members`.
     listen, advertise, config, secret, tls, insecure: see RaftNode.
     any_port: if the node's port is in use, move to a free port instead of raising AddressInUse. This applies only to
-    the sole member of a cluster, on a loopback address. Other processes find the node through the directory alone.
-    role: "own" insists on running the node, and raises StorageLocked if another process runs it. "attach" never runs
-    the node. "spawn" starts a process for the node instead of running it (docs/web.md); that process must be able to
-    import the app.
-    backup: the URL or the settings of a continuous backup (docs/recovery.md). Pass the same on all machines.
+    the sole member of a cluster, on a loopback address. Other processes find the node through the data directory alone.
+    role: the process role. The default runs the node unless another process does. "own" never attaches, and
+    raises StorageLocked if another process runs it. "attach" never runs the node. "spawn" starts a process for the node
+    instead of running it (docs/processes.md); that process must be able to import the app.
+    backup: the URL or the settings of a continuous backup (docs/backups.md). Pass the same on all machines.
+    timeout_seconds: the time limit for starting the node, or for finding the process that runs it.
 
     Blocks until the node runs here or the process that runs it is found. Does not wait for a leader. Raises the errors
     of RaftNode and RaftNode.start.

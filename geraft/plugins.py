@@ -3,12 +3,13 @@
 An exception of a plugin is logged, and affects neither nodes nor the command line nor other plugins. Plugins that
 GERAFT_PLUGINS_OFF or switch_off name are not imported.
 
-A plugin should use only documented names of geraft. For a signal that older releases lack, write
-`getattr(signals, "snapshot_created", None)`. A receiver may call node.apply, but that delays its next signals until a
-quorum has answered.
+A plugin should use only documented names of geraft. For a signal that older releases lack, write `getattr(signals,
+"snapshot_created", None)`. A receiver may call node.apply, but that delays its next signals until a majority has
+answered.
 
-Stores and repositories of plugins are for `geraft serve`; a program passes them to RaftNode and to_raft_app itself.
-Health checks apply to geraft.web.readiness, and so to the readiness pages of geraft-flask and geraft-django.
+Log stores and snapshot repositories of plugins are for `geraft serve`; a program passes them to RaftNode and
+to_raft_app itself. Health checks apply to geraft.web.readiness, and so to the readiness pages of geraft-flask and
+geraft-django.
 """
 
 from __future__ import annotations
@@ -25,17 +26,20 @@ if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
 GROUP = "geraft.plugins"
-"""Callables without arguments that connect receivers to geraft.signals. The first node of a process calls them."""
+"""Entry point group of callables without arguments that connect receivers to geraft.signals. The first node of a
+process calls them."""
 VERBS = "geraft.verbs"
-"""click commands, run by `geraft NAME`."""
+"""Entry point group of click commands, run by `geraft NAME`."""
 STORES = "geraft.stores"
-"""Callables that return a RaftStorage for a path, chosen by `geraft serve --storage NAME`."""
+"""Entry point group of callables that return a RaftStorage for a path, chosen by `geraft serve --storage NAME`."""
 REPOSITORIES = "geraft.repositories"
-"""Callables that return a SnapshotRepository for a URL, chosen by `geraft serve --snapshots NAME://...`."""
+"""Entry point group of callables that return a SnapshotRepository for a URL, chosen by `geraft serve --snapshots
+NAME://...`."""
 HEALTH = "geraft.health"
-"""Callables that take a NodeStatus and return why the node can't serve requests, "" if it can."""
+"""Entry point group of callables that take a NodeStatus and return why the node can't serve requests, "" if it can."""
 PAGES = "geraft.pages"
-"""Callables that take a node and return a WSGI application, which the port of the node serves below /NAME."""
+"""Entry point group of callables that take a node and return a WSGI application, which the port of the node serves
+below /NAME."""
 KINDS = {
     GROUP: "hook",
     VERBS: "verb",

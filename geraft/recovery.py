@@ -1,6 +1,6 @@
-"""Disaster recovery: make a new cluster from the store of one node, after the quorum is lost for good.
+"""Disaster recovery: make a new cluster from the log store of one node, after the majority is lost for good.
 
-Loses every acknowledged write that this store lacks.
+Loses every acknowledged write that this log store lacks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ READ_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holding:
-    """Summary of the store of a stopped node. term: the latest term that the node has seen."""
+    """Summary of the log store of a stopped node. term: the latest term that the node has seen."""
 
     identity: Identity
     term: int
@@ -35,9 +35,9 @@ class Holding:
 
 
 def inspect(storage: RaftStorage) -> Holding:
-    """Return a summary of the store, without changing it. The node must be stopped.
+    """Return a summary of the log store, without changing it. The node must be stopped.
 
-    Raises StorageError, such as StorageLocked, and RecoveryRefused for a store without the log of a cluster.
+    Raises StorageError, such as StorageLocked, and RecoveryRefused for a log store without the log of a cluster.
     """
     state = storage.open()
     try:
@@ -60,7 +60,7 @@ def _holding(state: StoredState) -> Holding:
 
 
 def verify(storage: RaftStorage) -> list[str]:
-    """Read the snapshot, the pages and the entries that the node needs at its start, without changing them.
+    """Read the snapshot, the database pages and the entries that the node needs at its start, without changing them.
 
     Return warnings: about each damaged snapshot that the node can do without, or that the snapshots are not beside the
     log and were therefore not read. Raises the errors of inspect(), and RecoveryRefused if the state can't be read.
@@ -105,18 +105,18 @@ def _verify(storage: RaftStorage, state: StoredState, outdated: list[int]) -> li
 
 
 def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None, accept_damage: bool = False) -> Holding:
-    """Found a new cluster from the store, with all its entries, and return a summary of the store afterwards.
+    """Create a new cluster from the log store, with all its entries, and return a summary of the log store afterwards.
 
     voters: the voters of the new cluster, as addresses by id. The default is this node alone. The other voters must
-    start with empty stores and join.
+    start with empty log stores and join.
     accept_damage: True omits verify(), so that the readable part of a damaged state can be saved.
 
     One atomic, durable write sets a new cluster id and appends a configuration entry. That entry's term is the term of
-    the last entry plus one. From then on the members of the old cluster are foreign and can't rejoin with their stores.
-    Votes and later terms of the old cluster are dropped, and all sessions for exactly-once writes expire. Entries with
-    terms too high for any real cluster get lower terms.
+    the last entry plus one. From then on the members of the old cluster are foreign and can't rejoin with their log
+    stores. Votes and later terms of the old cluster are dropped, and all sessions for exactly-once writes expire.
+    Entries with terms too high for any real cluster get lower terms.
 
-    Entries that only other nodes hold are lost, even if they were acknowledged. Entries in this store count as
+    Entries that only other nodes hold are lost, even if they were acknowledged. Entries in this log store count as
     committed, even if they were not. Raises the errors of verify(), and ConfigError if `voters` lacks this node.
     """
     state = storage.open()  # stays locked to the end, so that no other process writes between reading and appending

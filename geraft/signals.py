@@ -148,20 +148,20 @@ node_stopped = _signal(
 )
 hub_stalled = _signal(
     "hub_stalled",
-    "A part of the process is blocked. what: hub, app, interpreter or process (docs/signals.md); seconds: float, so"
-    ' far; stack: str, of the code that blocks it, "" if unknown.',
+    "A part of the process is blocked. what: hub, app, interpreter or process (docs/signals.md); seconds: float, the"
+    ' duration so far; stack: str, the stack trace of the blocking code, "" if unknown.',
 )
 disk_slow = _signal(
     "disk_slow",
-    "A write to the log store is slow, and still running. seconds: float, so far; size_bytes: int, of its entries."
-    " Sent once for each write that has taken a second.",
+    "A write to the log store is slow, and still running. Sent once for each write that has taken a second. seconds:"
+    " float, the duration so far; size_bytes: int, the size of the written entries.",
 )
 
 # Leadership
 
 role_changed = _signal(
     "role_changed",
-    "The role of the node changed. old_role, new_role: follower, pre_candidate, candidate or leader; term: int.",
+    "The Raft role of the node changed. old_role, new_role: follower, pre_candidate, candidate or leader; term: int.",
 )
 leader_changed = _signal(
     "leader_changed",
@@ -169,14 +169,13 @@ leader_changed = _signal(
 )
 leader_confirmed = _signal(
     "leader_confirmed",
-    "The node leads, and no other server can lead until this node has sent leader_lost. term: int."
-    " Delivered before all waiting signals.",
+    "The node leads, and no other server can lead until this node has sent leader_lost. Delivered before all waiting"
+    " signals. term: int.",
 )
 leader_lost = _signal(
     "leader_lost",
-    "Another server may lead soon: end all work reserved for the leader. term: int; seconds_left: float, time until"
-    " another server can lead, 0 if this process was suspended meanwhile."
-    " Delivered before all waiting signals.",
+    "Another server may lead soon: end all work reserved for the leader. Delivered before all waiting signals. term:"
+    " int; seconds_left: float, time until another server can lead, 0 if this process was suspended meanwhile.",
 )
 transfer_ended = _signal(
     "transfer_ended",
@@ -188,22 +187,23 @@ transfer_ended = _signal(
 
 committed = _signal(
     "committed",
-    "Entries were committed, one signal per batch. first_index, last_index: int, both included."
-    " Signals that wait for a slow receiver are merged.",
+    "Entries were committed, one signal per batch. Signals that wait for a slow receiver are merged. first_index,"
+    " last_index: int, the range of log indexes, with both ends included.",
 )
 applied = _signal(
     "applied",
-    "The app has applied these entries, or a snapshot in their place. first_index, last_index: int, both included."
-    " Signals that wait for a slow receiver are merged.",
+    "The app has applied these entries, or a snapshot in their place. Signals that wait for a slow receiver are"
+    " merged. first_index, last_index: int, the range of log indexes, with both ends included.",
 )
 apply_failed = _signal(
     "apply_failed",
-    "process_write raised an exception and will be repeated. index: int; attempt: int, from 1; error: Exception.",
+    "process_write raised an exception and will be repeated. index: int; attempt: int, counted from 1; error:"
+    " Exception.",
 )
 apply_stuck = _signal(
     "apply_stuck",
-    "The app is stuck at an entry. index: int; seconds: float, so far; error: str, the reason as far as known."
-    " Sent after five seconds.",
+    "The app is stuck at an entry. Sent after five seconds. index: int; seconds: float, the duration so far; error:"
+    " str, the reason as far as known.",
 )
 state_diverged = _signal(
     "state_diverged",
@@ -212,37 +212,37 @@ state_diverged = _signal(
 )
 log_compacted = _signal(
     "log_compacted",
-    "Entries covered by a snapshot were deleted from the log. index: int, of the last deleted entry."
-    " Signals that wait for a slow receiver are merged.",
+    "Entries covered by a snapshot were deleted from the log. Signals that wait for a slow receiver are merged."
+    " index: int, the index of the last deleted entry.",
 )
 
 write_traced = _signal(
     "write_traced",
-    "A traced write has completed a step on this node. step: commit, log_write or apply; index: int; context: bytes, of"
-    " its Tracer; began, ended: float, Unix time."
-    " The step commit occurs only on the leader.",
+    'A traced write has completed a step on this node. The step "commit" occurs only on the leader. step: commit,'
+    " log_write or apply; index: int; context: bytes, the trace context from the Tracer; began, ended: float, Unix"
+    " time.",
 )
 
 # Members
 
 configuration_changed = _signal(
     "configuration_changed",
-    "The node uses a new configuration, committed or not. voters, learners: dict of address by id; outgoing: the same"
-    " of the old voters during a joint configuration; index: int, of its entry.",
+    "The node uses a new set of members, committed or not. voters, learners: dict of address by id; outgoing: dict of"
+    " address by id, the old voters while several voters are being replaced; index: int, the log index of the change.",
 )
 peer_connected = _signal(
     "peer_connected",
-    "The node has connected to another member. peer: str, its id; carrier: str, the kind of the connection.",
+    "The node has connected to another member. peer: str, the member's id; carrier: str, the kind of the connection.",
 )
 peer_lost = _signal(
     "peer_lost",
-    "The connection to another member broke. peer: str, its id; reason: str."
-    " Also sent if the connection is no longer needed.",
+    "The connection to another member broke. Also sent if the connection is no longer needed. peer: str, the member's"
+    " id; reason: str.",
 )
 peer_caught_up = _signal(
     "peer_caught_up",
-    "The node leads, and a lagging member has received all committed entries. peer: str, its id; index: int."
-    " A new leader sends it for each member.",
+    "The node leads, and a lagging member has received all committed entries. A new leader sends this signal for each"
+    " member. peer: str, the member's id; index: int.",
 )
 
 # Snapshots
@@ -257,9 +257,8 @@ snapshot_failed = _signal(
 )
 snapshot_fetch = _signal(
     "snapshot_fetch",
-    "The node is receiving a snapshot from the leader. leader_id: str; index, fetched_bytes, size_bytes: int."
-    " Sent a few times a second, and at the end."
-    " Signals that wait for a slow receiver are merged.",
+    "The node is receiving a snapshot from the leader. Sent a few times a second, and at the end. Signals that wait"
+    " for a slow receiver are merged. leader_id: str; index, fetched_bytes, size_bytes: int.",
 )
 snapshot_installed = _signal(
     "snapshot_installed",
@@ -270,6 +269,6 @@ snapshot_installed = _signal(
 
 lease_lost = _signal(
     "lease_lost",
-    "This process lost a lock or another claim, as the lease could not be renewed. The sender is the Lock or other"
-    " object that held it. kind, name: str; token: Token.",
+    "This process lost a lock or another claim, because the claim lease could not be renewed. The sender is the Lock"
+    " or other object that held it. kind, name: str; token: Token.",
 )

@@ -1,4 +1,4 @@
-"""The settings of a web site, shared by the plugins for frameworks (docs/operating-a-site.md).
+"""The settings of a web site, shared by the plugins for frameworks (docs/configuration.md).
 
 SiteSettings converts and checks the values that a framework provides. Site opens the node that they describe.
 """
@@ -32,7 +32,8 @@ PER_REQUEST: Final = "request"
 def consistency_of_databases(setting: str) -> Literal["linearizable", "lease", "request", "stale"]:
     """Return the argument of geraft.db.connect for a value of the setting CONSISTENCY.
 
-    With "own_writes" each read asks, so it sees the visitor's commits on any machine without a cookie.
+    With "own_writes" each read asks the cluster for the newest version, so it sees the visitor's commits on any machine
+    without a cookie.
     """
     for consistency in ("lease", PER_REQUEST, "stale"):
         if setting == consistency:
@@ -41,7 +42,7 @@ def consistency_of_databases(setting: str) -> Literal["linearizable", "lease", "
 
 
 def consistency_of_structures(setting: str) -> str:
-    """Return the consistency of the store's reads for a value of the setting CONSISTENCY."""
+    """Return the consistency of the replicated object's reads for a value of the setting CONSISTENCY."""
     return {PER_REQUEST: "linearizable", OWN_WRITES: "stale"}.get(setting, setting)
 
 
@@ -60,11 +61,13 @@ if no site of its framework has that directory.
 """
 
 BEFORE_OPEN: list[Callable[[Site], None]] = []
-"""Functions that Site.open() calls first. The command of a site uses one to run before the site opens its node."""
+"""Functions that Site.open() calls first. The `geraft` command of a site registers such a function, so that it can run
+before the site opens its node."""
 
 
 class HiddenText(str):
-    """Text that repr() does not show, so that debug pages and error trackers do not record it with local variables."""
+    """Text that repr() does not show, so that error pages in debug mode and error trackers do not record it with local
+    variables."""
 
     __slots__ = ()
 
@@ -254,7 +257,7 @@ class Site:
 
 
 class SiteSettings(NamedTuple):
-    """The checked settings of a site. docs/operating-a-site.md describes them, in upper case."""
+    """The checked settings of a site. The manual writes their names in upper case."""
 
     directory: str = ""
     id: str = ""

@@ -70,7 +70,7 @@ class Answer(NamedTuple):
         return self.sentence
 
     def body(self, accept: str = "") -> tuple[str, str]:
-        """Return content type and text: an HTML page for browsers, else a problem in JSON (RFC 9457).
+        """Return content type and text: an HTML error page for browsers, else a problem in JSON (RFC 9457).
 
         accept: the Accept header of the request.
         """
@@ -82,7 +82,8 @@ class Answer(NamedTuple):
         return "application/problem+json", json.dumps(problem) + "\n"
 
     def site_page(self, accept: str, render: Callable[[str], str | None]) -> str | None:
-        """Return the site's page 503.html as a replacement for the text of body(); None if it does not apply or fails.
+        """Return the site's error page 503.html as a replacement for the text of body(); None if it does not apply or
+        fails.
 
         render: a function that renders the named template, or returns None if the site lacks it. It must not run
         context processors, which may need the cluster.
@@ -152,9 +153,10 @@ def readiness(
 ) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status (200 or 503) and the JSON body of a readiness check for a load balancer.
 
-    A process is ready if it has just made a current read as its pages do, from the files of the databases too. Its node
-    must also have its vote (docs/admin.md), and all health checks of plugins must pass. Blocks for some seconds at
-    most. The body has no file paths and addresses, because anyone may read it.
+    The check makes an up-to-date read in the same way as the site's web pages, which includes the files of the
+    databases. The process is ready if that read succeeds. Its node must also be able to vote if it should be a voter
+    (docs/admin.md), and all health checks of plugins must pass. Blocks for some seconds at most. The body has no file
+    paths and addresses, because anyone may read it.
 
     node: the node, or a function that opens it. If that function raises, the node counts as not ready.
     log: a function like Logger.warning, which is called with the full reason if the node is not ready.
@@ -209,10 +211,10 @@ SITES = "web sites"
 
 The keys have these forms:
 
-key FINGERPRINT, site NAME   the site with this secret key, or with this name in its settings
-name NAME                    the site that uses this structure name without a suffix
-program FINGERPRINT          the site that runs this program; "" if several do
-before IDENTITY              the earlier site whose lasting structures (such as tasks) this site has taken over
+    key FINGERPRINT, site NAME   the site with this secret key, or with this name in its settings
+    name NAME                    the site that uses this structure name without a suffix
+    program FINGERPRINT          the site that runs this program; "" if several do
+    before IDENTITY              the earlier site whose lasting structures (such as tasks) this site has taken over
 """
 FINGERPRINT_DIGITS = 16
 

@@ -23,7 +23,7 @@ class ContinuousBackup:
 
     url: any URL of fsspec, such as s3://bucket/site, or the absolute path of a directory.
     key_file: a file with keys of 64 hexadecimal digits, of which the first encrypts; "" for no encryption.
-    keep_days: for how long each moment can be restored.
+    keep_days: how many days into the past a restore can go.
     segment_seconds: the time between two uploads of new writes, at most 30.
     """
 

@@ -42,10 +42,10 @@ class MembershipMethods(ABC):
         """Remove a member. Blocks until the change is committed.
 
         A removed leader transfers leadership at once. The data of the member may be deleted afterwards; to add it
-        again, start it with an empty store and join.
+        again, start it with an empty log store and join.
 
         Raises the errors of add_server. MembershipRefused is raised for the last voter, and if the remaining voters
-        would have no quorum.
+        would have no majority.
         """
         check_id(id)
         self._change(RemoveServer(id=id), timeout_seconds)

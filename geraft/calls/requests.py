@@ -70,17 +70,23 @@ READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, Call
 
 
 class Consistency(IntEnum):
-    """Consistency of a read. The numbers are those of proto/geraft.proto, which has a flag for LEADER."""
+    """Consistency of a read (docs/consistency.md).
+
+    The numbers are those of proto/geraft.proto, except that LEADER is sent as a separate flag.
+    """
 
     LINEARIZABLE = 0
+    """The read sees every write that was acknowledged before the read began."""
     LEASE = 1
+    """Like LINEARIZABLE, but relies on clocks, so that a node with a read lease answers without asking others."""
     STALE = 2
+    """The read sees the state of the asked node, which may lack the newest writes."""
     REACHED = 3
     """Like STALE, but waits until the node has applied the entry at min_index. A STALE read with a min_index becomes
     REACHED."""
     LEADER = 4
-    """Like LINEARIZABLE, but only the leader answers. For geraft's own reads, which must ask for no lease of any kind,
-    as leases prolong a failover."""
+    """Like LINEARIZABLE, but only the leader answers. geraft uses it for its own reads, because it requests neither a
+    read lease nor an exclusive lease, which would prolong a failover."""
 
 
 LOCAL_CONSISTENCIES = frozenset({Consistency.STALE, Consistency.REACHED})

@@ -44,7 +44,8 @@ def is_in_request() -> bool:
 
 
 def begin_request(description: str = "") -> None:
-    """Begin a request in this thread, greenlet or task. The plugins for Django and Flask do that themselves.
+    """Mark the beginning of a web request in this thread, greenlet or task. The plugins for Django and Flask do that
+    themselves.
 
     Until end_request(), connections with the consistency "request" ask the cluster for the newest version only once.
     Other connections are not affected.
@@ -55,7 +56,7 @@ def begin_request(description: str = "") -> None:
 
 
 def end_request() -> None:
-    """End the request: each read asks for the newest version again."""
+    """Mark the end of the web request. Afterwards each read asks the cluster for the newest version again."""
     present_request().has_ended = True
 
 

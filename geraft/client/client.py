@@ -81,7 +81,7 @@ class Client(ClusterMethods, RightsCalls):
     given; "" for none.
 
     tls: the client's certificate and the authorities of the cluster, as a Tls or the directory of the files. A call
-    that the client's role does not allow raises AccessDenied.
+    that the client's access role does not allow raises AccessDenied.
 
     Retries: attempts are repeated after pauses of 20 to 250 ms. A call that is safe to repeat goes to another server if
     there is no answer within 2 s, then 4 s, and so on. If the client can't reach the leader for 3 s, its calls go
@@ -196,7 +196,7 @@ class Client(ClusterMethods, RightsCalls):
     def close(self) -> None:
         """Close the connections. Waiting reads end with NodeStopped, and writes with OutcomeUnknown.
 
-        Pending calls of `later` are sent first. Then a session is closed, which blocks for at most a second.
+        Commands that later() has queued are sent first. Then a session is closed, which blocks for at most a second.
         """
         if self._closed:
             return

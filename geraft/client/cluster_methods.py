@@ -82,8 +82,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     # Writes
 
     def apply(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> bytes:
-        """Write: append the command to the log of the cluster. Blocks until it is applied, and returns the app's
-        reply.
+        """Append the command to the log of the cluster. Blocks until it is applied, and returns the app's reply.
 
         A follower forwards the call once, to the leader that it knows. A caller in another process repeats a write that
         certainly did not happen.
@@ -101,10 +100,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         return reply
 
     def commit(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> int:
-        """Write like apply, but block only until the command is committed: a quorum has it, so it will be applied.
+        """Write like apply(), but block only until the command is committed: a majority has it, so it will be applied.
 
-        Returns the index of its entry. Raises the errors of apply. A Client with exactly_once blocks until the command
-        is applied.
+        Returns the index of its entry. Raises the errors of apply(). A Client with exactly_once blocks until the
+        command is applied.
         """
         index: int = self._write(CallKind.COMMIT, command, timeout_seconds, wait_for_leader)
         return index
@@ -128,8 +127,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
         """Write many commands at once. A thousand commands take little longer than one.
 
-        Returns for each command the app's reply, or the exception that apply would have raised. The commands are not a
-        transaction. They are applied in this order, unless the leader changes meanwhile, some commands have to be
+        Returns for each command the app's reply, or the exception that apply() would have raised. The commands are not
+        a transaction. They are applied in this order, unless the leader changes meanwhile, some commands have to be
         repeated, or a command exceeds 64 KiB. Blocks until all commands have an answer, at most for the timeout. Raises
         NodeStopped if the node does not run, and CommandTooLarge and ConfigError before anything is written.
         """
@@ -159,12 +158,12 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         max_age_seconds: float | None = None,
         wait_for_leader: bool = True,
     ) -> bytes:
-        """Read: run the app's process_read and return its answer.
+        """Run the state machine's process_read, and return its answer.
 
         consistency: one of three levels. "linearizable" (default) sees every write that was answered before the call; a
-        quorum confirms the leader (Raft dissertation 6.4). "lease" guarantees the same as long as clocks drift by less
-        than Config.clock_drift_max. A node that gets such reads takes a read lease, and then answers them without a
-        message to another member. "stale" reads the state that the asked node has applied.
+        majority confirms the leader (Raft dissertation 6.4). "lease" guarantees the same as long as clocks drift by
+        less than Config.clock_drift_max. A node that gets such reads takes a read lease, and then answers them without
+        a message to another member. "stale" reads the state that the asked node has applied.
 
         min_index: make a stale read that waits until the asked node has applied the entry with this index. Pass the
         index that commit returned, and the read sees that write on any node.
@@ -174,12 +173,12 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
         address: the server that answers a stale read.
         read_from: the server to send the read to: "leader", or "any" for all members in turn. See Client.
-        wait_for_leader: if False, fail at once if there is no leader. See apply.
+        wait_for_leader: if False, fail at once if there is no leader. See apply().
 
         In the process that runs the node, process_read may run in the calling thread, where the timeout does not
         interrupt it (see RaftApp.reads_in_callers).
 
-        Raises ReadTimeout, ReadFailed with the exception of process_read, and the NothingHappened errors of apply.
+        Raises ReadTimeout, ReadFailed with the exception of process_read, and the NothingHappened errors of apply().
         """
         if not isinstance(request, bytes):
             raise ConfigError(f"a request must be bytes, not {type(request).__name__}")
@@ -260,7 +259,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         timeout_seconds: float | None = None,
         acts: bool = False,
     ) -> Feed:
-        """Iterate endlessly over all committed and applied commands, in order: for item in node.feed("search").
+        """Iterate endlessly over all committed and applied commands, in order: `for item in node.feed("search")`.
 
         name: the name under which the cluster stores the consumer's position, so that the next consumer continues
         there. Without a name the feed begins with the next command and stores no position, which suits a cache in
@@ -278,8 +277,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         acts: also yield the actions of admins, each as an AdminAct.
 
         The feed continues when another process takes the node over, and when a Client has to ask another server. A
-        Client needs the role write. It asks the leader; with read_from="any" it asks another member as long as that
-        member answers.
+        Client needs the access role "write". It asks the leader; with read_from="any" it asks another member as long as
+        that member answers.
 
         The log is kept for lagging consumers up to Config.feed_log_bytes_max. A consumer that lags by more gets a
         Compacted item. See Feed and docs/feeds.md.
@@ -306,7 +305,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         NothingHappened errors, and OutcomeUnknown.
 
         shared: True if the feed was opened with shared=True, so that it has one position for the whole cluster.
-        store_id: to drop the feed of another node, that node's store id as shown by status.
+        store_id: to drop the feed of another node, the id of that node's log store, as shown by status().
         """
         if shared and store_id:
             raise ConfigError("a shared feed belongs to no node: pass shared or store_id, not both")
@@ -315,8 +314,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         self.ask_feed(drop_request(name, store_id=store_id, of_node=of_node, timeout_seconds=seconds))
 
     def ask_feed(self, ask: FeedRequest, *, address: str = "") -> FeedPage:
-        """Return the next page of items for a Feed, from this process's route or from the server at the address. For
-        internal use."""
+        """Return the next batch of items for a Feed. With `address`, ask the node at that address. For internal use."""
         if address:
             return self._remote().ask_feed_at(address, ask)
         return self._slot().call(lambda route: route.ask_feed(ask))
@@ -335,7 +333,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         return self._slot().call(lambda route: route.status(seconds))
 
     def measurements(self, address: str = "", timeout_seconds: float | None = None) -> Measurements:
-        """Return the asked node's queue lengths, counters, and latencies of commits, applies, log writes and reads.
+        """Return the node's queue lengths, counters, and latencies of commits, applies, log writes and reads.
 
         The node starts to measure latencies at the first call, so they cost nothing until then. Raises NodeStopped and
         Unreachable.
@@ -372,10 +370,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
         A follower forwards the call once, to the leader that it knows. Blocks until a new term begins, or the attempt
         is aborted after an election timeout. New writes wait meanwhile. If lease_seconds() has reported an exclusive
-        lease on the leader, the transfer waits until that lease has expired.
+        lease on the leader, the transfer waits until the exclusive lease has expired.
 
-        Raises TransferFailed if the leader keeps its role, NoLeader or Unreachable if there is none, and OutcomeUnknown
-        if the target may have taken over or may still do so.
+        Raises TransferFailed if the leader remains the leader, NoLeader or Unreachable if there is no leader, and
+        OutcomeUnknown if the target may have taken over or may still do so.
         """
         check_timeout(timeout_seconds)
         deadline = monotonic() + call_limit(timeout_seconds)
@@ -441,7 +439,7 @@ class Session:
             own.close()
 
     def apply(self, command: bytes, timeout_seconds: float | None = None) -> bytes:
-        """Write. Blocks until the command is applied, and returns the app's reply.
+        """Write the command exactly once. Blocks until the command is applied, and returns the app's reply.
 
         Raises NothingHappened errors if the command will not be applied, OutcomeUnknown after the timeout,
         SessionExpired if the session expired after an attempt that may have been applied, and AnswerForgotten if the
@@ -451,7 +449,8 @@ class Session:
         return reply
 
     def commit(self, command: bytes, timeout_seconds: float | None = None) -> int:
-        """Write. Blocks until the command is applied, and returns its index. Raises the errors of apply."""
+        """Write the command exactly once. Blocks until the command is applied, and returns its index. Raises the errors
+        of apply()."""
         index: int = self._write(CallKind.COMMIT, command, timeout_seconds)
         return index
 

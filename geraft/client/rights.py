@@ -25,7 +25,8 @@ class RightsCalls(ABC):
     def _deadline(self, timeout_seconds: float | None) -> float: ...
 
     def access(self, timeout_seconds: float | None = None) -> tuple[AccessRule, ...]:
-        """Return the access rules by client name. Requires the role admin, as set_access and drop_access do."""
+        """Return the access rules by client name. Requires the access role "admin", as set_access and drop_access
+        do."""
         deadline, route = self._deadline(timeout_seconds), self._remote()
         answer = route.ask_any(
             deadline,
@@ -61,7 +62,8 @@ class RightsCalls(ABC):
         self._set_access(encode_rule(checked_rule(client, read, write)), timeout_seconds)
 
     def drop_access(self, client: str, timeout_seconds: float | None = None) -> None:
-        """Delete the rule of a client, so that the rule "*" or its role applies. A missing rule is not an error."""
+        """Delete the rule of a client, so that the rule "*" or its access role applies. A missing rule is not an
+        error."""
         self._set_access(pb.AccessRule(client=checked_rule(client).client, dropped=True), timeout_seconds)
 
     def _set_access(self, rule: pb.AccessRule, timeout_seconds: float | None) -> None:

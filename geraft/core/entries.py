@@ -29,7 +29,8 @@ would need 49 days to advance so far."""
 
 
 class EntryId(NamedTuple):
-    """Term and index of an entry. Comparing two of them *is* the up-to-date rule (Raft dissertation 3.6.1)."""
+    """Term and index of an entry. Of two logs, the one whose last EntryId is greater is more up to date (Raft
+    dissertation 3.6.1)."""
 
     term: int
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -147,7 +148,7 @@ class Ballot(NamedTuple):
     The ballot is durable before any reply that depends on it is sent.
 
     silent_seconds: how long the server must neither vote nor campaign after a restart, even if its settings have
-    changed. This time is at least as long as any lease that the server has granted to a leader.
+    changed. This time is at least as long as any read lease or exclusive lease that the server has granted to a leader.
     """
 
     term: int

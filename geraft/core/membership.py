@@ -30,8 +30,8 @@ class Member(NamedTuple):
 
     id: the server's name, which never changes.
     address: the "host:port" at which the other servers reach it.
-    store_id: the identity of the store that holds its log and vote; "" until it is known. A server that uses this id
-    with another store has lost its votes and entries, and is refused (Raft dissertation 3.8).
+    store_id: the identity of the log store that holds its log and vote; "" until it is known. A server that uses this
+    id with another log store has lost its votes and entries, and is refused (Raft dissertation 3.8).
     """
 
     id: str
@@ -64,8 +64,8 @@ class Configuration:
     outgoing: in a joint configuration, the voters of the old configuration; otherwise empty. A joint configuration
     needs a majority of both the old and the new voters.
     birth: None below feature level 4, and in the first configurations of a cluster.
-    lossy_stores: the stores of members that were demoted because they had lost acknowledged data. Every other copy of
-    such a store must not pass for a learner on purpose. It is empty without a birth.
+    lossy_stores: the log stores of members that were demoted because they had lost acknowledged data. The record
+    prevents another copy of such a log store from being mistaken for an intended learner. It is empty without a birth.
     has_read_leases: whether leaders may grant read leases (read_leases.py). It is false below feature level 5.
 
     Configurations with the same members are equal, whatever these last three fields are.
@@ -95,7 +95,7 @@ class Configuration:
 
     @cached_property
     def unidentified_ids(self) -> frozenset[str]:
-        """The ids of the members whose store ids are not recorded yet."""
+        """The ids of the members whose log store ids are not recorded yet."""
         return frozenset(id for id, member in self.members.items() if not member.store_id)
 
     @cached_property
@@ -110,7 +110,7 @@ class Configuration:
         return tuple(frozenset(member.id for member in group) for group in groups)
 
     def with_store_ids(self, store_ids: Mapping[str, str]) -> Configuration:
-        """Return this configuration with missing store identities filled in."""
+        """Return this configuration with missing log store identities filled in."""
 
         def filled(group: tuple[Member, ...]) -> tuple[Member, ...]:
             return tuple(

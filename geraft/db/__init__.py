@@ -3,8 +3,8 @@
     store = geraft.open("n1", Structures, members={...})
     connection = geraft.db.connect(store)
 
-SQL runs in the caller's process, and the pages that a transaction has changed go through the log. geraft.pages has the
-code of the nodes.
+SQL runs in the caller's process, and the database pages that a transaction has changed go through the log. geraft.pages
+has the code of the nodes.
 
 connection  Connection: transactions, and what happens after an exception
 state       the states of a connection, with their transitions

@@ -94,8 +94,8 @@ class _StoreReplaced(Unavailable):
 class Connection(SqliteConnection):
     """A connection to a replicated database, with the interface of sqlite3.Connection. See geraft.db.connect.
 
-    SQLite writes into pages that only this connection sees. The statement that ends a transaction then sends these
-    pages to the cluster, and returns once a majority has stored them.
+    SQLite writes into database pages that only this connection sees. The statement that ends a transaction then sends
+    these database pages to the cluster, and returns once a majority has stored them.
 
     Differences from sqlite3, besides those in docs/database.md:
 
@@ -175,7 +175,10 @@ class Connection(SqliteConnection):
         return self._state in (ABORTED, FAILED)
 
     def close(self) -> None:
-        """Close the connection. An open transaction is rolled back, which with overlap may raise like rollback()."""
+        """Close the connection. An open transaction is rolled back.
+
+        With overlap=True, this method may raise the same errors as rollback().
+        """
         self._follow_fork()
         super().close()
 

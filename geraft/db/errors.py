@@ -12,21 +12,22 @@ from geraft.errors import DiskFull, NothingHappened, OutcomeUnknown
 
 
 class ClusterError(sqlite3.OperationalError):
-    """Base class of the errors below."""
+    """Base class of the errors of geraft.db that sqlite3 does not have."""
 
     sqlite_errorcode = sqlite3.SQLITE_IOERR
     sqlite_errorname = "SQLITE_IOERR"
 
 
 class Unavailable(ClusterError, NothingHappened):
-    """The cluster did not answer, or the node of this machine can't provide the pages. Nothing was committed."""
+    """The cluster did not answer, or the node of this machine can't provide the database pages. Nothing was
+    committed."""
 
 
 class Locked(ClusterError, NothingHappened):
     """The statement did not get the write lease, and did not run.
 
     is_outdated: True if the transaction has read a version that is no longer the newest, so that it has to begin again.
-    False if other writers held the lease until the timeout.
+    False if other writers held the write lease until the timeout.
     """
 
     sqlite_errorcode = sqlite3.SQLITE_BUSY
@@ -45,7 +46,7 @@ class Full(ClusterError, DiskFull):
 
 
 class TransactionAborted(ClusterError, NothingHappened):
-    """The transaction was interrupted, was idle for too long, or lost its lease. Nothing of it was committed.
+    """The transaction was interrupted, was idle for too long, or lost its write lease. Nothing of it was committed.
 
     Each further statement raises this error until the program rolls back.
     """

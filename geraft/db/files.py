@@ -62,8 +62,8 @@ def import_file(
     replace: allow the import to overwrite a database that already has tables.
     rewrite_decimals: correct the values in decimal and numeric columns that an older SQLite has rounded to another
     float than geraft's SQLite does. Queries do not find such values. Without this option they cause a UserWarning.
-    on_progress: a callback that receives the stages "reading", "checking", "converting" (only if the page size is not
-    4096), "preparing" and "sending".
+    on_progress: a callback that receives the stages "reading", "checking", "converting" (only if the database page size
+    is not 4096), "preparing" and "sending".
 
     The file is not changed, and other processes may use it meanwhile. It is first copied to the temporary directory,
     and checked there. Indexes on expressions are rebuilt in the copy if geraft's SQLite computes other values for them.
@@ -74,11 +74,11 @@ def import_file(
     disk space. Also raises the errors of a commit.
 
     If the schema uses functions or collations that your program defines, the check for damage is weaker, and your
-    program must itself convert a page size other than 4096. A conversion needs space for a second copy in the temporary
-    directory, and the space of the nodes is checked only after it.
+    program must itself convert a database page size other than 4096. A conversion needs space for a second copy in the
+    temporary directory, and the space of the nodes is checked only after it.
 
-    Memory use does not grow with the file. The pages are buffered in the node's directory until the commit. Every node
-    then stores them in its log and its page store, and in a small cluster also in its snapshots.
+    Memory use does not grow with the file. The database pages are buffered in the node's directory until the commit.
+    Every node then stores them in its log and its page store, and in a small cluster also in its snapshots.
 
     The database keeps the text encoding of the file. If `replace` changes the encoding, open connections raise
     OperationalError until they are reopened.

@@ -2,8 +2,8 @@
 
 The database has two tables:
 
-- `files` has one row for each random id. A row without a name is *loose*: its upload has not finished, or its file was
-  deleted or replaced. The time of a loose row is that of its last chunk, or 0 if it had a name.
+- `files` has one row for each random id. A row without a name is called loose: its upload has not finished, or its file
+  was deleted or replaced. The time of a loose row is that of its last chunk, or 0 if it had a name.
 - `chunks` has the content, by id and position of the first byte. A chunk never changes, and an id is never used again.
 
 One transaction gives a row its name, and only the chunks of loose rows are removed. So a cleanup never damages a
@@ -101,8 +101,8 @@ class Uploads:
         rename: a function that returns another name for one that is taken. Without it, FileExistsError is raised.
         mtime: the time of the file in seconds since the epoch; by default the present time.
 
-        A new name must be one that a file system can hold beside the others. A step of more than 255 bytes raises
-        ValueError. A name below a file raises FileExistsError, and so does overwriting a directory.
+        A new name must be one that a file system can hold beside the others. A path component of more than 255 bytes
+        raises ValueError. A name below a file raises FileExistsError, and so does overwriting a directory.
 
         Raises CommandTooLarge, and TransactionAborted if the upload has paused for so long that it was removed.
         """
@@ -125,7 +125,7 @@ class Uploads:
         return name
 
     def delete(self, name: str) -> None:
-        """Delete the file if it exists. Its pages are used again for later files."""
+        """Delete the file if it exists. Its database pages are used again for later files."""
         name = clean_name(name, is_file=True)
         with self._transaction() as connection:
             connection.execute(_UNLINK, (name,))
@@ -206,7 +206,7 @@ shared_uploads = lru_cache(maxsize=100)(Uploads)
 
 
 def uploads_of_site(store: Any, database: str, bytes_max: int | str) -> Uploads:
-    """Return the shared Uploads of a site's replicated object. They use lease reads if the object does."""
+    """Return the shared Uploads of a site's replicated object. They use `lease` reads if the object does."""
     link = store._geraft_link_or_none()
     return shared_uploads(store.node, database, bytes_max, "lease" if link.reads_under_lease else "linearizable")
 
@@ -250,12 +250,14 @@ class Upload(io.RawIOBase):
             start = first + len(data)
 
     def readable(self) -> bool:
+        """Return True."""
         return True
 
     seekable = readable
+    """A method that returns True."""
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Move to a position. As in io.BytesIO, one before the start counts as the start."""
+        """Move to a position. As in io.BytesIO, a position before the start counts as the start."""
         self._position = max(offset + (0, self._position, self.size)[whence], 0)
         return self._position
 

@@ -20,8 +20,8 @@ class FeedItem(NamedTuple):
     the result is unknown. A node keeps only the results of the newest entries, and has no results from before its start
     or from before the first feed was opened.
 
-    Transactions of geraft.db appear as commands for leases and pages, without their SQL. method_calls() returns no call
-    for them.
+    Transactions of geraft.db appear as commands for write leases and database pages, without their SQL. method_calls()
+    returns no call for them.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -73,7 +73,7 @@ class Compacted:
         This sets `index` to the index of the snapshot, and the feed continues directly after that index.
 
         Raises SnapshotFailed if the node runs in another process. In that case, read the state with queries. Also use
-        queries to read the structures of a cluster that has databases, because its snapshot includes the databases'
+        queries to read the structures of a cluster that has databases, because its snapshot includes the database
         pages.
         """
         if self._read is None:

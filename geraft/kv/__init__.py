@@ -1,4 +1,4 @@
-"""A replicated key-value store: the app that demo, serve, tests and benchmarks share.
+"""A replicated key-value store: the state machine of `geraft serve` and `geraft demo`, and of tests and benchmarks.
 
 app        KeyValueApp, a SimpleRaftApp over a dict
 commands   encoding of its commands, queries and replies

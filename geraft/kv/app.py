@@ -84,6 +84,7 @@ class KeyValueApp(SimpleRaftApp, OffersExtras):
     """
 
     keys_of = staticmethod(keys_of)
+    """A static method that returns the keys that a command or query accesses, for the rules of geraft.rights."""
 
     def __init__(self, *, snapshot_every: int = 0) -> None:
         self._snapshot_every = snapshot_every

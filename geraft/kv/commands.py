@@ -75,6 +75,7 @@ def _word(value: str | bytes) -> str:
 
 
 def decode_command_reply(reply: bytes) -> CommandReply:
+    """Return the outcome from the reply to put(), delete() or compare_and_set()."""
     record = pb.CommandReply.FromString(reply)
     return CommandReply(record.done, record.refused)
 
@@ -89,7 +90,7 @@ def list_pairs(prefix: str = "", limit: int = 0, after: str | None = None, *, by
     the reply.
 
     limit: the maximum number of keys; 0 for all.
-    after: return only keys that follow this key, for the next page of a long list.
+    after: return only keys that follow this key, to continue a long list.
     bytes_max: the size limit of the reply, 0 for no limit. The pair that reaches the limit is the last one.
 
     To read any number of keys, use geraft.kv.read_pairs().

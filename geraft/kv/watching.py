@@ -20,7 +20,7 @@ def watch(
     after: int | None = None,
     timeout_seconds: float | None = None,
 ) -> Watch[str, bytes]:
-    """Iterate over the changes of keys with the prefix: for key, value, deleted in watch(client, "eu/"): ...
+    """Iterate over the changes of keys with the prefix: `for key, value, deleted in watch(client, "eu/")`.
 
     cluster: a node or client. The other arguments are those of Dict.watch in geraft.structures.
     """

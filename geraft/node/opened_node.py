@@ -76,7 +76,7 @@ class AppUsed(ConfigError):
 
 
 class OpenedNode(NodeMethods):
-    """The node of a directory, shared by all processes of a machine that open it. Returned by geraft.open.
+    """The node of a data directory, shared by all processes of a machine that open it. Returned by geraft.open.
 
     One process runs the node. The others are attached: their calls go to that process, or to other members while no
     process runs the node. When the running process ends or is killed, another one takes the node over. The same methods
@@ -93,7 +93,8 @@ class OpenedNode(NodeMethods):
     1. Another process calls a command, version, parameter or query that the class in the running process lacks.
     2. The running class can't apply a log entry, and another process has a method or registered type that this class
     lacks.
-    3. The node runs as a user who does not own the store, and a process of the store's owner opens the directory.
+    3. The node runs as a user who does not own the log store, and a process of the log store's owner opens the
+       directory.
     4. The node runs in an idle shell or management command, and a web server's process opens the directory.
 
     A caller that has opened the same directory waits for the hand-over. Other callers get Refused or ReadFailed until
@@ -103,7 +104,7 @@ class OpenedNode(NodeMethods):
     Processes are ranked by these rules, in this order:
 
     1. A process comes last if its takeover has failed, or if its class could not apply the log.
-    2. Processes of the store's owner come before those of other users, such as root.
+    2. Processes of the log store's owner come before those of other users, such as root.
     3. A process comes first if its class has a strict superset of the other's commands. If the commands are equal, the
     queries are compared in the same way.
     4. Shells and management commands come after other processes, if one of those is a web server's.
@@ -118,11 +119,11 @@ class OpenedNode(NodeMethods):
     that directory. Any other cluster causes WrongCluster. That includes a restored or recovered copy of the cluster,
     unless the directory itself was restored or recovered into that copy. The error is raised at once if another cluster
     answers at all known addresses and has a node with the same id. For this check, the node writes the identity of its
-    store to the file *.identity beside the log at each start.
+    log store to the file *.identity beside the log at each start.
 
-    A receiver that is connected with this object as `sender` gets the node's signals, wherever the node runs.
-    Signals in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The first
-    signals repeat the node's last change of role, leader and members, if there was one since its start. An exception of
+    A receiver that is connected with this object as `sender` gets the node's signals, wherever the node runs. Signals
+    in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The first signals
+    repeat the node's last change of Raft role, leader and members, if there was one since its start. An exception of
     the app arrives as a GeraftError with the same text.
     """
 
@@ -201,7 +202,7 @@ class OpenedNode(NodeMethods):
         return self
 
     def stop(self, timeout_seconds: float | None = None) -> None:
-        """Send the pending calls of `later`, and stop using the node in this process.
+        """Send the commands that later() has queued, and stop using the node in this process.
 
         If the node runs here, it transfers leadership and stops, and another process takes it over. With role="spawn",
         the last process waits for the last backup segment, the transfer of leadership and the last snapshot.

@@ -101,7 +101,7 @@ class RaftHost(ProcessBound):
     service name geraft.Raft, and that of each group under geraft.Raft/NAME. After the node of a declared group has
     failed, the host is not ready until a new node of that group is ready, or until forget() removes the group.
 
-    A call, a message, or a change of members or settings wakes a quiescent group. Its first lease read then needs a
+    A call, a message, or a change of members or settings wakes a quiescent group. Its first `lease` read then needs a
     round of heartbeats. If a process sends no keep-alive for three quarters of an election timeout, all groups with a
     member in that process wake up. A group can also quiesce while a member's process is down, and brings that member up
     to date when it is back.
@@ -280,7 +280,8 @@ class RaftHost(ProcessBound):
         return node
 
     def forget(self, group: str) -> None:
-        """Stop the group's node, if it runs, and remove it from the host. Keeps its store. No error if there is none.
+        """Stop the group's node, if it runs, and remove it from the host. Keeps its log store. No error if there is
+        none.
 
         The readiness of the host no longer depends on the group. Blocks at most Config.stop_timeout_seconds.
         """

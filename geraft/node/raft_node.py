@@ -60,26 +60,26 @@ NodeSession = Session
 
 
 class RaftNode(NodeMethods):
-    """One server of a cluster, running in this process.
+    """A node of a cluster that runs in this process, and applies the Raft log to your state machine.
 
         node = RaftNode(app, SqliteStorage("n1.db"), id="n1", bootstrap={"n1": "127.0.0.1:7001", ...})
         with node:
             node.apply(b"deposit 10")
 
     app: your state machine.
-    storage: the store of the node's log. Each node needs its own.
+    storage: the log store. Each node needs its own.
     id: the name of the node, which never changes.
     listen: the "host:port" to bind. The default is this node's address in the bootstrap list or, later, in the log.
     Port 0 takes a free port.
     bootstrap: the first voters of a new cluster, as a dict of addresses by id. The list must be the same on each of
-    these voters. It founds a cluster only if the store is empty. If the store holds state, the list does not change the
-    membership. It may then name the original or the present members, and its addresses are also used to find them. The
-    start fails if the list belongs to another cluster.
-    cluster_name: a name that distinguishes clusters which are founded with equal bootstrap lists.
-    join: addresses of members of a cluster to join. If its store is empty, the node asks to be added, and start()
+    these voters. It creates a cluster only if the log store is empty. If the log store holds state, the list does not
+    change the membership. It may then name the original or the present members, and its addresses are also used to find
+    them. The start fails if the list belongs to another cluster.
+    cluster_name: a name that distinguishes clusters which are created with equal bootstrap lists.
+    join: addresses of members of a cluster to join. If its log store is empty, the node asks to be added, and start()
     returns once the node is a learner that the leader can reach. The node becomes a voter when it has caught up, or
-    stays a learner (a read replica) if `learner` is set. If the store already holds state of that cluster, join has no
-    effect.
+    stays a learner (a read replica) if `learner` is set. If the log store already holds state of that cluster, join has
+    no effect.
     advertise: the "host:port" under which the other members reach this node, if it differs from `listen`. A node that
     restarts with a new address registers it with the cluster.
     dial: maps a member's address to the address to connect to instead, for a tunnel or a proxy.
@@ -162,7 +162,7 @@ class RaftNode(NodeMethods):
         self.group = group
         """The node's group in a RaftHost; "" for a node with its own server."""
         self.pages = Pages(self)
-        """WSGI application with the pages of plugins, served on the port of the node."""
+        """WSGI application with the plugin pages, served on the port of the node."""
         spec = NodeSpec(
             id=id,
             listen=listen,
@@ -195,15 +195,15 @@ class RaftNode(NodeMethods):
     # Life
 
     def start(self, timeout_seconds: float = 30.0) -> Self:
-        """Open the store, listen, and take part in the cluster. Blocks until the node runs, but does not wait for a
+        """Open the log store, listen, and take part in the cluster. Blocks until the node runs, but does not wait for a
         leader.
 
-        With join and an empty store, blocks until the cluster has added the node. The first start in a process loads
-        the installed plugins (docs/plugins.md).
+        With join and an empty log store, blocks until the cluster has added the node. The first start in a process
+        loads the installed plugins (docs/plugins.md).
 
-        Raises StorageError for a store that is locked, corrupt, foreign or too new, and BootstrapRefused, JoinRefused,
-        AddressInUse, ClassEdited and GrpcHubTaken. The node then releases its store and port, and can't be started
-        again.
+        Raises StorageError for a log store that is locked, corrupt, foreign or too new, and BootstrapRefused,
+        JoinRefused, AddressInUse, ClassEdited and GrpcHubTaken. The node then releases its log store and port, and
+        can't be started again.
 
         If the node already runs in the parent process, for example under a development server with a reloader, this
         object calls that node through a Client, like a forked child does.
@@ -233,7 +233,8 @@ class RaftNode(NodeMethods):
         return self
 
     def stop(self, timeout_seconds: float | None = None) -> None:
-        """Send the pending calls of `later`, transfer leadership, and stop. Does nothing if the node has stopped.
+        """Send the commands that later() has queued, transfer leadership, and stop. Does nothing if the node has
+        stopped.
 
         Blocks at most timeout_seconds. By default the method waits for the pending calls as long as the cluster answers
         them, and then for at most Config.stop_timeout_seconds. The exit of the process stops a node in the same way.
@@ -279,7 +280,7 @@ class RaftNode(NodeMethods):
 
         changes: fields of Config that docs/configuration.md marks as tunable. Either all or none are changed. They are
         lost when the node restarts. Settings that must be equal on all nodes have to be set on each, as `geraft config
-        set` does; leases stay valid while the nodes differ.
+        set` does; read leases and exclusive leases stay valid while the nodes differ.
 
         Raises ConfigError for fields that are not tunable and for invalid values, NodeStopped, and OutcomeUnknown if
         the node did not apply the change in time.
@@ -305,8 +306,9 @@ class RaftNode(NodeMethods):
         Config.clock_drift_max.
 
         The result is also 0.0 until the followers have granted an exclusive lease, during which they vote for no other
-        server. The leader requests that lease once this method is called or one of the two signals has a receiver, and
-        gets it a few heartbeats later. Followers grant exclusive leases only while they are used, and for 10 s longer.
+        server. The leader requests the exclusive lease once this method is called or one of the two signals has a
+        receiver, and gets it a few heartbeats later. Followers grant exclusive leases only while they are used, and for
+        10 s longer.
 
         A time that was returned stays valid. After leadership is transferred or lost, the method returns 0.0 at once,
         but no other server leads before that time has passed. So a transfer of leadership waits for the end of that

@@ -1,4 +1,4 @@
-"""The role "spawn": the node of a directory runs in a process of its own, called the node process (docs/web.md).
+"""The role "spawn": the node of a directory runs in a process of its own, called the node process (docs/processes.md).
 
 Processes with this role compete for the lock of the store like any others (takeover.py). The winner does not run the
 node: it passes the lock to a new interpreter, and attaches. So at most one node process exists, or is starting.

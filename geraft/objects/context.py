@@ -50,7 +50,7 @@ class Context:
 
     @property
     def elapsed_seconds(self) -> float:
-        """The time for which the cluster has had a leader. Use it for durations, such as the end of a lease.
+        """The time for which the cluster has had a leader. Use it for durations, such as a time to live.
 
         With a single voter, it also counts the time in which the node did not run.
         """
@@ -58,8 +58,8 @@ class Context:
 
     @property
     def generation(self) -> int:
-        """A number that rises when the cluster is recovered from one store or restored from a backup. Log indexes can
-        recur after that.
+        """A number that rises when the cluster is recovered from one log store or restored from a backup. Log indexes
+        can recur after that.
 
         To build a fencing token, pair the generation with a counter of your state that only grows.
         """

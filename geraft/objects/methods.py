@@ -41,7 +41,7 @@ class CommandCall(Generic[P, R_co]):
 
     @abstractmethod
     def commit(self, *args: P.args, **kwargs: P.kwargs) -> int:
-        """Block only until a quorum has the command on disk, and return its log index.
+        """Block only until a majority has the command on disk, and return its log index.
 
         The command is applied later; its result is not returned.
         """
@@ -256,8 +256,10 @@ def query() -> Callable[[Callable[Concatenate[Any, P], R]], Query[P, R]]: ...
 def query(method: Any = None, /) -> Any:
     """Make a method a query: it reads the replicated object, and must not change it.
 
-    @geraft.query
-    def balance(self, account: str) -> int: ...
+        @geraft.query
+        def balance(self, account: str) -> int: ...
+
+    ReplicatedObject.with_options selects the consistency of queries.
     """
     return query if method is None else Query(method, "", 1)
 

@@ -44,18 +44,18 @@ class ReplicatedObject:
     as well. Commands and queries run one at a time, so they need no locks.
 
     Snapshots contain the attributes; these may have any type that is allowed for arguments (see docs/objects.md). A
-    class may define its own snapshot(self) -> bytes, and restore(self, snapshot: bytes) -> None, which is called on a
-    new object.
+    class may define its own `snapshot(self) -> bytes`, and `restore(self, snapshot: bytes) -> None`, which is called on
+    a new object.
 
     Optional methods, called on every node:
 
-    time_passed(self) -> None: called before the commands of an entry whose log time is later than that of the previous
-    entry. Use it to remove expired data.
+    - `time_passed(self) -> None`: called before the commands of an entry whose log time is later than that of the
+    previous entry. Use it to remove expired data.
 
-    next_deadline(self) -> float | None: the context.elapsed_seconds at which time_passed has to be called next, even if
-    there are no commands; None for never.
+    - `next_deadline(self) -> float | None`: the context.elapsed_seconds at which time_passed has to be called next,
+    even if there are no commands; None for never.
 
-    state_hash(self, anew: bool) -> bytes: a hash by which nodes detect that their states differ; see
+    - `state_hash(self, anew: bool) -> bytes`: a hash by which nodes detect that their states differ; see
     RaftApp.state_hash.
 
     The keyword in `class Bank(ReplicatedObject, name="Bank")` sets the name of the class in the log and in snapshots.
@@ -73,8 +73,9 @@ class ReplicatedObject:
     and `geraft status` shows the problem once a snapshot has failed.
 
     Failures: To undo a call that raised, a node restores its last copy in memory and repeats the commands since. For a
-    state above 4 MiB or a class with its own snapshot(), that copy is a snapshot, which separates shared values. If
-    time_passed raises, the error is logged and its changes are undone.
+    state above 4 MiB or a class with its own snapshot(), that copy is a snapshot. After a snapshot is restored, two
+    references to one value have become two separate values. If time_passed raises, the error is logged and its changes
+    are undone.
 
     State checks: Without state_hash, nodes compare hashes of the attributes, but only after new entries or a restart,
     and at most every ten election timeouts. Hashing takes at most a hundredth of the leader's time. Writes wait for a
@@ -83,8 +84,9 @@ class ReplicatedObject:
 
     Edits: After a crash, a node raises ClassEdited if the entries since its snapshot produce other outcomes than in
     their first run; see docs/objects.md. The messages of refusals and failures are not compared. The attributes of a
-    small state are compared after each batch of entries, within half a percent of the time. Attributes that
-    were added or removed are ignored, and so are all attributes of a class with its own snapshot().
+    small state are compared after each batch of entries, as long as these comparisons take at most half a percent of
+    the time. Attributes that were added or removed are ignored, and so are all attributes of a class with its own
+    snapshot().
 
     Snapshots before an edit: A node makes a snapshot when it stops. It also makes one when no command of the class has
     run for two seconds, or for a second per 100 KB of state, unless the state exceeds 4 MiB or compaction_log_bytes is
@@ -134,8 +136,10 @@ class ReplicatedObject:
 
             bank = Bank.over(Client("10.0.0.1:7001,10.0.0.2:7001"))
 
-        cluster: a RaftNode, a node of a RaftHost's group, or a Client; the caller has to close it. For the options see
-        with_options; they apply to every call. Sends nothing. Raises ConfigError.
+        cluster: a RaftNode, a node of a RaftHost's group, or a Client; the caller has to close it.
+
+        The other arguments are those of with_options, and apply to every call. This method does not contact the
+        cluster. Raises ConfigError.
         """
         from geraft.objects.link import ClusterLink
 
@@ -158,7 +162,7 @@ class ReplicatedObject:
         exactly_once: whether to retry commands whose outcome is unknown. A session of the node ensures that each is
         applied only once. For a Client, set this option when you create the client.
         min_index: let the contacted node answer queries from its own state, once it has applied the entry at this
-        index. Pass the result of deposit.commit() to see that command on any node.
+        index. Pass the result of a command's commit() to see that command on any node.
         max_age_seconds: let the contacted node answer queries from its own state, which must include all commands that
         were answered at least max_age_seconds ago.
 
@@ -171,9 +175,9 @@ class ReplicatedObject:
         return cast(Self, make_stand_in(type(self), changed))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None) -> int:
-        """Block until the node has applied the entry at index, as returned by deposit.commit; return its last
-        applied
-        index.
+        """Block until the node has applied the log entry at `index`, and return the node's last applied index.
+
+        index: the result of a command's commit(), such as bank.deposit.commit("ann", 500).
 
         timeout_seconds: the longest wait. The default is this object's time limit for calls.
 

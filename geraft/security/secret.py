@@ -44,7 +44,7 @@ class SecretTls(Tls):
     process with the secret can issue a new certificate at any time.
 
     secret: one secret, or "new,old" during a rotation.
-    member: the id of the node; "" for a client, whose role is admin.
+    member: the id of the node; "" for a client, whose access role is "admin".
     plain: how connections without TLS are treated; see Tls.
 
     Raises ConfigError, whose message never contains the secret.

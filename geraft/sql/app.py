@@ -105,8 +105,8 @@ class _SqlExtension(NodeExtension):
 class DatabaseApp(DiskRaftApp, OffersExtras):
     """One node's copy of a Database, for RaftNode and RaftHost. geraft.open creates it by itself.
 
-    node = RaftNode(DatabaseApp(), SqliteStorage("n1/log.db"), ...)
-    db = Database.over(node, path="n1/data.db")
+        node = RaftNode(DatabaseApp(), SqliteStorage("n1/log.db"), ...)
+        db = Database.over(node, path="n1/data.db")
 
     The file is stored beside the log, or in a temporary directory for a log in memory.
     """

@@ -1,4 +1,5 @@
-"""Stores for a node's log, vote and identity, and all that a store of your own needs (docs/own-store.md).
+"""Log stores, which hold a node's Raft log, vote and identity, and all that a custom log store needs
+(docs/own-store.md).
 
 base.py            RaftStorage, the interface of all stores
 codec.py           the values of that interface as bytes, for stores outside geraft

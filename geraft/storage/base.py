@@ -21,10 +21,10 @@ LOG_NAMES = {"sqlite": "log.db", "file": "log", "rocksdb": "log.rocksdb"}
 
 
 class Identity(NamedTuple):
-    """The cluster and node whose state a store holds.
+    """The cluster and node whose state a log store holds.
 
-    store_id: a random id that is chosen when the store is initialised. Members record each other's store ids, so a node
-    that has lost its state can't pose as the old member with the same node id (Raft dissertation 3.8).
+    store_id: a random id that is chosen when the log store is initialised. Members record each other's log store ids,
+    so a node that has lost its state can't pose as the old member with the same node id (Raft dissertation 3.8).
     """
 
     cluster_id: str
@@ -63,7 +63,7 @@ class TermStart(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredState:
-    """All that a node needs from its store to start. It stays small, however long the log is.
+    """All that a node needs from its log store to start. It stays small, however long the log is.
 
     base: the entry directly before the oldest stored entry; NO_ENTRY if the log begins at index 1.
     first_index: the index of the oldest stored entry, always base.index + 1.
@@ -113,22 +113,22 @@ class RaftStorage(ABC):
     """Durable storage for a node's log, vote and identity. Its methods block, and are never called on a gevent hub.
 
     durable: whether the contents outlive the process.
-    path: the store's location on disk; "" if there is none.
+    path: the log store's location on disk; "" if there is none.
     native: whether the methods use nothing that gevent patches. Files and C libraries are allowed; locks of
-    `threading`, logging and sockets are not. In a monkey-patched process a native store runs on native threads. Any
-    other store runs in greenlets of the hub in which the node was started. The attribute is not inherited, because a
-    subclass may use patched modules although its parent does not.
+    `threading`, logging and sockets are not. In a monkey-patched process a native log store runs on native threads. Any
+    other log store runs in greenlets of the hub in which the node was started. The attribute is not inherited, because
+    a subclass may use patched modules although its parent does not.
 
     Only one thread at a time calls the methods. The exception is `read`, which several threads may call at any time
     between open and close. Every method raises StorageFailed if the device fails.
 
     initialise, write, record_snapshot, forget_snapshot, compact and reset are each atomic, and need one sync to disk.
-    After any error the store accepts no more writes, because a failed sync may have lost data.
+    After any error the log store accepts no more writes, because a failed sync may have lost data.
 
-    If `path` is set, to_raft_app(app) keeps the snapshots beside the store.
+    If `path` is set, to_raft_app(app) keeps the snapshots beside the log store.
 
-    The method `recover` is optional. It is required by geraft.recovery, and by a node with an empty store that has a
-    cluster secret or joins a cluster through the list of members.
+    The method `recover` is optional. It is required by geraft.recovery, and by a node with an empty log store that has
+    a cluster secret or joins a cluster through the list of members.
     """
 
     durable: bool = True
@@ -144,7 +144,7 @@ class RaftStorage(ABC):
 
     @property
     def snapshots_path(self) -> str:
-        """The directory for snapshots that are kept beside the log; "" if the store has no path.
+        """The directory for snapshots that are kept beside the log; "" if the log store has no path.
 
         In a node's data directory, this is the subdirectory `snapshots`. If the log has a non-standard name, the
         directory is named after the log.
@@ -159,14 +159,14 @@ class RaftStorage(ABC):
 
         directory: the directory of the node's snapshots; "" if there is none.
 
-        While the store is open, no node with another store may use the directory. In a store that takes no file lock,
-        this method does nothing.
+        While the log store is open, no node with another log store may use the directory. In a log store that takes no
+        file lock, this method does nothing.
         """
         return None
 
     @abstractmethod
     def open(self) -> StoredState:
-        """Lock the store, check it and return its state. Creates an empty store if there is none.
+        """Lock the log store, check it and return its state. Creates an empty log store if there is none.
 
         Raises StorageLocked, StorageCorrupt, StorageForeign or StorageFormatTooNew, each with the file and what to do.
         An open that raises changes nothing.
@@ -176,7 +176,7 @@ class RaftStorage(ABC):
     def initialise(self, identity: Identity, batches: Sequence[EntryBatch]) -> None:
         """Write the identity and the first entries of a log, in one atomic durable step.
 
-        Raises BootstrapRefused if the store has an identity or entries.
+        Raises BootstrapRefused if the log store has an identity or entries.
         """
 
     @abstractmethod
@@ -184,7 +184,7 @@ class RaftStorage(ABC):
         """Store the ballot and the batches in one atomic step that is durable on return.
 
         ballot: the new term and vote; None leaves the stored ballot unchanged. Its voted_for may be any text. The
-        special value entries.VOTING_DISABLED marks a store that has lost acknowledged state.
+        special value entries.VOTING_DISABLED marks a log store that has lost acknowledged state.
         batches: the batches to store, in order. Each one replaces all entries at or after its first index.
 
         Raises LogGap, and changes nothing, if a batch starts after last_index + 1, or at or before the base.
@@ -238,8 +238,8 @@ class RaftStorage(ABC):
     def recover(self, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
         """Write a new identity, the ballot and the batches, as `write` does, in one atomic durable step.
 
-        Used for recovery after the loss of a quorum, and for a store that has not taken part in a cluster yet. All
-        stores of geraft implement it. The default implementation raises StorageError.
+        Used for recovery after the loss of a majority, and for a log store that has not taken part in a cluster yet.
+        All log stores of geraft implement it. The default implementation raises StorageError.
         """
         raise StorageError(
             f"{type(self).__name__} can't take another identity, because it does not implement recover()"
@@ -247,24 +247,25 @@ class RaftStorage(ABC):
 
     @property
     def warning(self) -> str:
-        """A message about a problem of the store that an operator should solve; "" if there is none.
+        """A message about a problem of the log store that an operator should solve; "" if there is none.
 
         The node's status shows the message. Any thread may read it at any time, so it must not block.
         """
         return ""
 
     socket_path: str = ""
-    """The Unix socket by which other processes of this machine reach the node; "" if the store offers none."""
+    """The Unix socket by which other processes of this machine reach the node; "" if the log store offers none."""
     lease_path: str = ""
-    """The file in which the node shows its read lease to these processes; "" if the store offers none."""
+    """The file in which the node shows its read lease to other processes of this machine; "" if the log store offers
+    none."""
     clock_path: str = ""
-    """The file in which a sole voter relates log time to its machine's clock; "" if the store offers none."""
+    """The file in which a sole voter relates log time to its machine's clock; "" if the log store offers none."""
     member_address: str = ""
     """The address at which other members reach the node. The node sets it before it calls announce()."""
 
     def announce(self, address: str) -> None:  # noqa: B027  # optional
-        """Publish the node's address for processes that find the store locked. Called before its start returns."""
+        """Publish the node's address for processes that find the log store locked. Called while the node starts."""
 
     @abstractmethod
     def close(self) -> None:
-        """Release the store. No error if it is closed already."""
+        """Release the log store. No error if it is closed already."""

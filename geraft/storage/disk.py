@@ -156,12 +156,12 @@ class DiskStorage(RaftStorage):
         self._snapshots_directory = directory
 
     def claim(self) -> None:
-        """Lock the store without opening it. The next store object that this process opens at this path takes the
-        lock over.
+        """Lock the log store without opening it. The next log store object that this process opens at this path takes
+        the lock over.
 
         The lock is held until drop_claim(lock_path) is called.
 
-        Raises the errors of open(), and NodeForked if the store was open when this process was forked.
+        Raises the errors of open(), and NodeForked if the log store was open when this process was forked.
         """
         if self.was_open_in_parent:
             raise NodeForked(
@@ -179,7 +179,7 @@ class DiskStorage(RaftStorage):
 
     @property
     def was_open_in_parent(self) -> bool:
-        """Whether the store was open when this process was forked. If so, SQLite or RocksDB can't open it in this
+        """Whether the log store was open when this process was forked. If so, SQLite or RocksDB can't open it in this
         process."""
         return self.path in _opened_by_parents
 

@@ -159,17 +159,17 @@ class SegmentReplaced(Exception):
 
 
 class FileStorage(DiskStorage):
-    """A durable store in a directory of its own, which is created if necessary. Each write is one append and one
+    """A durable log store in a directory of its own, which is created if necessary. Each write is one append and one
     fdatasync.
 
     segment_bytes: the file size at which a new segment file is started.
 
-    An flock on PATH/lock ensures that only one process uses the store, so use a local file system. To copy a store,
-    close it first.
+    An flock on PATH/lock ensures that only one process uses the log store, so use a local file system. To copy a log
+    store, close it first.
 
-    Release 0.2.0 and later write format 2. A store of format 1 is migrated when it is opened: a segment of format 2 is
-    added, and the old segments stay until their entries are compacted. If a crash has torn the last write, that write
-    is dropped and its size is logged.
+    Release 0.2.0 and later write format 2. A log store of format 1 is migrated when it is opened: a segment of format 2
+    is added, and the old segments stay until their entries are compacted. If a crash has torn the last write, that
+    write is dropped and its size is logged.
     """
 
     native = True

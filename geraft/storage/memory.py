@@ -27,7 +27,7 @@ Image = tuple[StoredState, tuple[EntryBatch, ...]]
 
 
 class MemoryStorage(RaftStorage):
-    """A store that keeps its contents as long as the object lives, also across close() and open().
+    """A log store that keeps its contents as long as the object lives, also across close() and open().
 
     A new MemoryStorage has no identity. So if a node restarts with a new one, the other members detect that the node
     has lost its state.
@@ -47,7 +47,7 @@ class MemoryStorage(RaftStorage):
         return self._state, tuple(self._batches)
 
     def put_back(self, image: Image) -> None:
-        """Restore the contents of an image. Only while the store is closed."""
+        """Restore the contents of an image. Only while the log store is closed."""
         assert not self._opened, "close it first"
         self._state, self._batches = image[0], list(image[1])
 

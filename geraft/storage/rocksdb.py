@@ -80,10 +80,11 @@ WAL_HEAD_BYTES: Final = 7
 
 
 class RocksdbStorage(DiskStorage):
-    """A durable store in a RocksDB of its own, which is created if necessary. Needs `pip install rocksdict~=0.3.29`.
+    """A durable log store in a RocksDB of its own, which is created if necessary. Needs `pip install
+    rocksdict~=0.3.29`.
 
-    An flock on PATH.lock ensures that only one process uses the store, so use a local file system. To copy a store,
-    close it first.
+    An flock on PATH.lock ensures that only one process uses the log store, so use a local file system. To copy a log
+    store, close it first.
     """
 
     native = True

@@ -175,17 +175,17 @@ SELECT_RANGE: Final = (
 
 
 class SqliteStorage(DiskStorage):
-    """A durable store in one SQLite file. The file and its directory are created if necessary.
+    """A durable log store in one SQLite file. The file and its directory are created if necessary.
 
-    synchronous: "FULL" waits for the disk in every write, as Raft requires. With "NORMAL" and "OFF" the store survives
-    a crash of the process, but not a crash of the machine. After a machine crash the node may have lost a vote or an
-    acknowledged entry, and must not be started with this store again.
+    synchronous: "FULL" waits for the disk in every write, as Raft requires. With "NORMAL" and "OFF" the log store
+    survives a crash of the process, but not a crash of the machine. After a machine crash the node may have lost a vote
+    or an acknowledged entry, and must not be started with this log store again.
 
-    An flock on PATH.lock ensures that only one process uses the store, so use a local file system. To copy a store,
-    close it first or use SQLite's backup.
+    An flock on PATH.lock ensures that only one process uses the log store, so use a local file system. To copy a log
+    store, close it first or use SQLite's backup.
 
     Each byte is written twice: to the WAL, and then to the file. The longest pauses occur at checkpoints, which move
-    the WAL into the file every 4 MiB. Later entries reuse the pages that compaction has freed.
+    the WAL into the file every 4 MiB. Later entries reuse the database pages that compaction has freed.
 
     Other tools must only read the file. In SQLite before 3.51.3, two connections that write or checkpoint at the same
     moment can damage it (3.50.7 and 3.44.6 also have the fix). A query on the view `entries` reads every batch, which
@@ -217,10 +217,10 @@ class SqliteStorage(DiskStorage):
         self._format = INITIAL_FORMAT
 
     def peek_node_id(self) -> str:
-        """Return the id of the store's node; "" if it has none or can't be read.
+        """Return the id of the log store's node; "" if it has none or can't be read.
 
-        Works while another process has the store open. It reads the file like an external SQL tool, without the checks
-        of open().
+        Works while another process has the log store open. It reads the file like an external SQL tool, without the
+        checks of open().
         """
         if self.was_open_in_parent:
             return ""

@@ -88,7 +88,8 @@ def lock_store(name: str, path: str) -> FileLock:
 
 @contextlib.contextmanager
 def locked(path: str) -> Iterator[None]:
-    """Lock the store at path while the context is entered, with the file `path + ".lock"`. For stores outside geraft.
+    """Lock the log store at path while the context is entered, with the file `path + ".lock"`. For log stores outside
+    geraft.
 
     Creates the file and its directory if needed. Forked children do not keep the lock. Raises StorageLocked and
     StorageFailed.

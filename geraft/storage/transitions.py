@@ -20,7 +20,7 @@ from geraft.storage.base import Identity, StoredState, TermStart
 EMPTY_STATE = StoredState(
     identity=None, ballot=Ballot(0), first_index=1, last_entry=NO_ENTRY, terms=(), configurations=()
 )
-"""The state of a new store."""
+"""The state of a new log store."""
 
 
 class BatchInfo(Protocol):

@@ -62,7 +62,7 @@ class Structures(
 
     Differences from Python's classes: Iteration continues while other callers change a structure. Operators, slices and
     copy() return plain dicts, sets and lists. repr shows only the name. `dict(d)` and `{**d}` read each key separately,
-    while d.copy() reads the items in pages. `with lock as held` yields the lock. List.sort raises WrongKind for items
+    while d.copy() reads the items in batches. `with lock as held` yields the lock. List.sort raises WrongKind for items
     without an order, such as NaN or sets. If equal members, such as 7 and 7.0, are written to a sorted set, it keeps
     the one written last. A semaphore has at least one permit, and only a holder can release it. Queue has no
     shutdown(), because a queue outlives its processes; put a message that ends the workers instead.
@@ -72,16 +72,17 @@ class Structures(
     total of 500 million list items. Inserting into a list moves the items behind it; the time of other operations on
     single items does not depend on the size of the structure.
 
-    Timing: A waiting caller checks again at most 50 times a second. A process renews its leases together, each three
-    times within its duration. An expired item may stay readable for one heartbeat. If the leader's process pauses for
-    about 2 s or more, the pause does not count as log time, unless the leader is the only voter.
+    Timing: A waiting caller checks again at most 50 times a second. A process renews its claim leases together, each
+    three times within its duration. An expired item may stay readable for one heartbeat. If the leader's process pauses
+    for about 2 s or more, the pause does not count as log time, unless the leader is the only voter.
 
     Subclasses: A command, __init__, restore and time_passed share the values that they read or store with the
     structures until they return, and may change these values in place. Queries get copies. items(), values(), copy()
     and loops over a list always return copies. When a command ends, each stored value that it has read or written is
-    copied, so that it is not shared with an attribute or another key. Of a list or dict with 256 or more items, which
-    may lie within two smaller dicts, only the used items are copied, unless the command iterates over it, removes or
-    moves items, keeps it, or is refused. A command that stores a value of an unsupported type fails and is undone.
+    copied, so that it is not shared with an attribute or another key. A list or dict with 256 or more items is an
+    exception, also if it is nested in up to two smaller dicts: only its used items are copied. It is still copied whole
+    if the command iterates over it, removes or moves items, keeps it, or is refused. A command that stores a value of
+    an unsupported type fails and is undone.
     """
 
     @staticmethod
@@ -96,7 +97,8 @@ class Structures(
 
     @on_caller
     def dict(self, name: str) -> Dict[Any, Any]:
-        """Return the dict of this name. For type checkers: accounts: Dict[str, int] = store.dict("accounts")."""
+        """Return the dict of this name. For type checkers, write `accounts: Dict[str, int] =
+        store.dict("accounts")`."""
         return Dict(self, name)
 
     @on_caller

@@ -1,9 +1,9 @@
 """Cluster: real `geraft serve` processes on loopback, which a test can kill, pause and restart.
 
-with Cluster(tmp_path) as cluster, cluster.client() as client:
-    client.apply(put("key", b"value"))
-    cluster.kill(cluster.leader())
-    assert decode_value(client.read(get("key"), timeout_seconds=20)) == b"value"
+    with Cluster(tmp_path) as cluster, cluster.client() as client:
+        client.apply(put("key", b"value"))
+        cluster.kill(cluster.leader())
+        assert decode_value(client.read(get("key"), timeout_seconds=20)) == b"value"
 
 The network of a LinkedCluster can be cut, slowed and broken; a NamespacedCluster can lose packets.
 """
@@ -54,7 +54,7 @@ STATUS_TIMEOUT_SECONDS = 2.0
 WAIT_SECONDS = DefaultSeconds(30.0)
 STATUS_SECONDS = DefaultSeconds(15.0)
 CLIENT_SECONDS = DefaultSeconds(10.0)
-"""Defaults of timeout_seconds. The fixture patient_limits makes these three patient too."""
+"""Default of timeout_seconds for the clients of a Cluster. The fixture patient_limits raises it."""
 
 
 def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = WAIT_SECONDS) -> T:
@@ -141,7 +141,8 @@ class NodeProcess:
         """Return the whole log output so far."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
-    said = read_log  # the name in earlier releases
+    said = read_log
+    """An earlier name of the method read_log()."""
 
     def start(self) -> None:
         """Start the process and return at once."""
@@ -351,7 +352,7 @@ class Cluster:
     def add(self, node: str, *, join: Iterable[str] = (), address: str = "", options: Iterable[str] = ()) -> None:
         """Start one more node, and block until the cluster has admitted it. Raises DidNotStart.
 
-        The node has an empty store unless it ran before.
+        The node has an empty log store unless it ran before.
 
         join: the ids of the nodes to join through, by default all.
         options: additional arguments of `geraft serve`, such as --learner.
@@ -413,6 +414,7 @@ class Cluster:
         self.nodes[node].pause()
 
     def resume(self, node: str) -> None:
+        """Let a paused node continue."""
         self.nodes[node].resume()
 
     def restart(self, node: str) -> None:
@@ -431,9 +433,8 @@ class Cluster:
         return self.leader()
 
     def replace(self, node: str) -> None:
-        """Start the node with an empty store and let it join the cluster. The node must be down and no longer be a
-        member.
-        """
+        """Start the node with an empty log store and let it join the cluster. The node must be down and no longer be a
+        member."""
         process = self.nodes[node]
         assert not process.running, f"{node} runs"
         shutil.rmtree(self.data(node))

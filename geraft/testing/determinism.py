@@ -117,7 +117,8 @@ class DeterminismResult:
         return "\n".join([f"not deterministic: {tried}{note}", *lines])
 
 
-Outcome = DeterminismResult  # the name in earlier releases
+Outcome = DeterminismResult
+"""An earlier name of DeterminismResult."""
 
 
 def assert_deterministic(

@@ -50,7 +50,7 @@ class CrashCounts:
 def cut_wal(directory: Path, rng: random.Random, synced: Mapping[str, int]) -> None:
     """Remove a random part of a SQLite WAL file, as a power loss may do in WAL mode with synchronous=NORMAL.
 
-    Use this function only for runs that write less than 1000 pages, so that SQLite makes no checkpoint.
+    Use this function only for runs that write less than 1000 database pages, so that SQLite makes no checkpoint.
 
     synced: the number of bytes that os.fsync or os.fdatasync has synced in each file, by path below the directory.
     These bytes are kept.
@@ -265,4 +265,5 @@ class _Run:
         return reached
 
 
-Survived = CrashCounts  # the name in earlier releases
+Survived = CrashCounts
+"""An earlier name of CrashCounts."""

@@ -48,7 +48,7 @@ def wait_until_idle(*nodes: object, timeout_seconds: float = 60.0) -> None:
     test can assert right afterwards that something did not happen.
 
     If a leader is among the nodes, its running members among them also hold its whole log, and have applied what it has
-    committed. If these nodes are a quorum, the whole log is committed. A follower that is passed without its leader
+    committed. If these nodes are a majority, the whole log is committed. A follower that is passed without its leader
     only finishes what it has received.
 
     Work that only a future timer starts is not waited for: an election, a periodic snapshot, the expiry of a lock, or

@@ -542,4 +542,5 @@ def _operation(call: OpenCall, returned: int | None) -> Operation:
     return Operation(client=call.client, called=call.called, returned=returned, input=call.input, output=output)
 
 
-Call = OpenCall  # the name in earlier releases
+Call = OpenCall
+"""An earlier name of OpenCall."""

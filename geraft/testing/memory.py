@@ -1,9 +1,11 @@
 """MemoryCluster: a replicated object with the behaviour of a cluster, but without nodes, disks and waiting.
 
-cluster = MemoryCluster(Bank)
-bank = cluster.object()
-bank.deposit("ann", 500)
-cluster.pass_time(60)
+    cluster = MemoryCluster(Bank)
+    bank = cluster.object()
+    bank.deposit("ann", 500)
+    cluster.pass_time(60)
+
+See docs/testing.md.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class MemoryCluster(Generic[Object]):
     of a command. Time advances only through pass_time() and run_by().
 
     make: the class of the object, or a function that creates the object.
-    feature_level: the cluster's feature level. The default is the newest, as in a cluster founded by this release.
+    feature_level: the cluster's feature level. The default is the newest, as in a cluster created by this release.
 
     Set the attribute `unreachable` to an error, such as NoLeader("cut off"), to make every call raise that error.
     """

@@ -60,12 +60,14 @@ class _Recorder:
 def record(factory: Callable[[], Object], story: Callable[[Object], object]) -> Calls:
     """Run the function `story` with an object that behaves as in a cluster, and return the calls that it made.
 
-    def story(bank: Bank) -> None:
-        bank.deposit("ann", 500)
-        bank.balance("ann")
+        def story(bank: Bank) -> None:
+            bank.deposit("ann", 500)
+            bank.balance("ann")
 
-    calls = record(Bank, story)
-    assert_deterministic(Bank, calls.commands, queries=calls.queries)
+        calls = record(Bank, story)
+        assert_deterministic(Bank, calls.commands, queries=calls.queries)
+
+    See docs/testing.md.
     """
     recorder = _Recorder(factory)
     kind: Any = recorder.app.kind

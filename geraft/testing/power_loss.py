@@ -1,21 +1,21 @@
-"""Record a run of a store, and generate the disk contents that a power failure could leave at every point of it.
+"""Record a run of a log store, and generate the disk contents that a power failure could leave at every point of it.
 
     def test_it_survives_a_power_loss(tmp_path):
         assert_survives_power_loss(lambda directory: MyStorage(directory / "log"), tmp_path, calls)
 
-`calls` is a sequence of functions that take the store, such as `lambda storage: storage.write(Ballot(2), [])`. They run
-in order, and all changes that the store makes to its files are recorded. For this the store must use the functions of
-`os` (os.open, os.pwrite, os.fdatasync, os.replace and so on), without file objects. A store that writes through a C
-library, to a server or outside the given directory can't be recorded: the check raises NotRecorded.
+`calls` is a sequence of functions that take the log store, such as `lambda storage: storage.write(Ballot(2), [])`. They
+run in order, and all changes that the log store makes to its files are recorded. For this the log store must use the
+functions of `os` (os.open, os.pwrite, os.fdatasync, os.replace and so on), without file objects. A log store that
+writes through a C library, to a server or outside the given directory can't be recorded: the check raises NotRecorded.
 
 For each write, sync and change of a file name, the check then generates "disks": the sets of files that a power failure
-at that point could have left. The store is opened on each disk. It must hold all data of the finished calls, and either
-all or nothing of the call in progress.
+at that point could have left. The log store is opened on each disk. It must hold all data of the finished calls, and
+either all or nothing of the call in progress.
 
 Synced data is always on the disk. A file's unsynced changes are the writes since its last sync. A directory's unsynced
 changes are the names created, changed or removed since its last sync. For each file and directory, the disk holds none
 of these changes, all of them, or a random part in any order. Single writes may be torn at sector boundaries and within
-a sector. `PowerLoss` can also record code that is not a store, and `Recording.disks` returns the disks.
+a sector. `PowerLoss` can also record code that is not a log store, and `Recording.disks` returns the disks.
 """
 
 from __future__ import annotations
@@ -303,11 +303,11 @@ _active = threading.Lock()
 class PowerLoss:
     """Record what this process does to files below a directory, from any thread, while the context is entered.
 
-    with PowerLoss(directory) as power:
-        ...
-        power.mark()  # the work so far was acknowledged
-    for disk in power.recording.disks(random.Random(1)):
-        ...
+        with PowerLoss(directory) as power:
+            ...
+            power.mark()  # the work so far was acknowledged
+        for disk in power.recording.disks(random.Random(1)):
+            ...
 
     Replaces functions of the module `os`, so a process can have only one active recording. Raises NotRecorded for
     changes that it can't record.
@@ -557,9 +557,9 @@ class PowerLossCounts:
     """Counts of the power failures that were checked.
 
     points: the number of points of the run at which a power failure was simulated.
-    disks: the number of simulated disks on which the store was opened.
+    disks: the number of simulated disks on which the log store was opened.
     under_way: the number of disks that held all data of the call in progress.
-    in_recovery: the number of disks left by a second failure while the store was being opened.
+    in_recovery: the number of disks left by a second failure while the log store was being opened.
     kills: the number of calls during which the process was killed and restarted.
     """
 
@@ -572,7 +572,7 @@ class PowerLossCounts:
 
 
 def content_of(storage: RaftStorage) -> Content:
-    """Open the store; return its state, and the index, term, kind, command and members of each entry."""
+    """Open the log store; return its state, and the index, term, kind, command and members of each entry."""
     state = storage.open()
     entries = [
         (index, batch.term, batch.kind, command, batch.configuration)
@@ -606,16 +606,16 @@ def assert_survives_power_loss(
     second_losses: float = 0.02,
     kills: float = 0.1,
 ) -> PowerLossCounts:
-    """Run the calls on a store, and check the store on every disk content that a power failure could have left.
+    """Run the calls on a log store, and check the log store on every disk content that a power failure could have left.
 
-    make_storage: a function that returns an unopened store, which keeps its data in the given directory.
+    make_storage: a function that returns an unopened log store, which keeps its data in the given directory.
     directory: an empty directory for the run and the simulated disks.
-    second_losses: the fraction of the disks on which the power fails again while the store is being opened.
-    kills: the fraction of the calls during which the process is killed. A new process then opens the store and finds
-    all writes, synced or not, in the cache of the operating system. That data must survive a later power failure.
+    second_losses: the fraction of the disks on which the power fails again while the log store is being opened.
+    kills: the fraction of the calls during which the process is killed. A new process then opens the log store and
+    finds all writes, synced or not, in the cache of the operating system. That data must survive a later power failure.
 
     Raises AssertionError, which names the point of the failure and the simulated disk. The files of that disk are left
-    in the directory. Raises NotRecorded unless the store writes to its directory with the functions of `os`.
+    in the directory. Raises NotRecorded unless the log store writes to its directory with the functions of `os`.
     """
     rng = random.Random(seed)
     model = MemoryStorage()
@@ -796,4 +796,5 @@ def _shown(content: _WholeContent) -> str:
     return f"{len(entries)} entries after {state.base} up to {state.last_entry}, {state.ballot}, {state.identity}"
 
 
-Survived = PowerLossCounts  # the name in earlier releases
+Survived = PowerLossCounts
+"""An earlier name of PowerLossCounts."""

@@ -26,7 +26,11 @@ _LONGEST_FUNCTION_NAME = 255
 
 
 class SqliteConnection(BaseConnection):
-    """A connection with the interface of `sqlite3.Connection`."""
+    """A connection with the interface of `sqlite3.Connection`.
+
+    The exception classes of sqlite3 are also attributes of the connection: `Warning`, `Error`, InterfaceError,
+    DatabaseError, DataError, OperationalError, IntegrityError, InternalError, ProgrammingError and NotSupportedError.
+    """
 
     Warning = sqlite3.Warning
     Error = sqlite3.Error

@@ -37,7 +37,7 @@ class Durations:
 
     @property
     def up_to(self) -> list[tuple[float, int]]:
-        """Return cumulative counts: the number of durations up to each of BOUNDS_SECONDS, and then the total."""
+        """Cumulative counts: the number of durations up to each of BOUNDS_SECONDS, and then the total."""
         return list(zip([*BOUNDS_SECONDS, math.inf], accumulate(self.counts), strict=True))
 
 
@@ -50,7 +50,7 @@ class Measurements:
     commit: time from the proposal of a batch to its commit, on the leader.
     apply: time from the commit until the app has applied the batch.
     log_write: duration of one write to the log store, including its sync.
-    read_confirm: time until a quorum has confirmed a group of reads.
+    read_confirm: time until a majority has confirmed a group of reads.
     queues: number of waiting items in node_loop, log_writer, applier and signals.
     elections: number of elections in which the node was a candidate, by reason: leader_silent, leader_gone (the
     leader's process ended), no_leader, undecided (the previous election had no winner) and handed_over.

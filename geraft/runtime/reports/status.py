@@ -122,7 +122,7 @@ class NodeStatus:
     cluster_id: str
     """Id of the node's cluster. A restore or a recovery changes it."""
     role: str
-    """follower, pre_candidate, candidate or leader."""
+    """The node's Raft role: "follower", "pre_candidate", "candidate" or "leader"."""
     term: int
     """The node's current term."""
     leader_id: str
@@ -158,7 +158,7 @@ class NodeStatus:
     calls_parked: int = 0
     """Number of calls that wait for a leader."""
     membership: str = ""
-    """voter, learner, removed or none, as far as the node knows."""
+    """The node's membership role as far as the node knows it: "voter", "learner", "removed" or "none"."""
     membership_change: str = ""
     """On a leader, a description of the membership change in progress; otherwise empty."""
     snapshot_error: str = ""
@@ -209,11 +209,11 @@ class NodeStatus:
     is_quiescent: bool = False
     """Whether the node of an idle group has suspended its heartbeats and timers; always false before 0.3.0."""
     generation: int = 0
-    """As in ClusterInfo."""
+    """A number that each restore and recovery of the cluster raises, as in ClusterInfo."""
     run_id: str = ""
     """A random id that the node draws at each start, so that copies of a directory differ. Empty before 0.4.0."""
     vote_error: str = ""
-    """Why the node lacks the vote that it is meant to have. Empty if it has it or is a learner on purpose."""
+    """Why the node can't vote although it should be a voter. Empty if it can vote, or is a learner on purpose."""
     disk_free_bytes: int = 0
     """Free space on the node's disk."""
     disk_reserve_bytes: int = 0
@@ -227,7 +227,7 @@ class NodeStatus:
     listed_ids: tuple[str, ...] = ()
     """The ids in the list of members with which the node was started. Empty without a list, and before 0.5.0."""
     lists_founders: bool = False
-    """Whether the cluster was founded with that list."""
+    """Whether the cluster was created with the member list in listed_ids."""
     has_read_lease: bool = False
     """Whether the node holds a read lease; always false before 0.5.0."""
     lease_reads_local: int = 0
@@ -236,7 +236,7 @@ class NodeStatus:
     The processes count without a lock, so the number may be a little too low.
     """
     lease_reads_asked: int = 0
-    """Number of reads with the consistency "lease" that had to ask the leader or a quorum.
+    """Number of reads with the consistency "lease" that had to ask the leader or a majority.
 
     The first node that gets a read counts it. On a leader this includes the reads of clients, which always ask it.
     """
@@ -250,7 +250,7 @@ class ClusterInfo:
     cluster_id: the id of the cluster, which a restore or a recovery changes.
     identity: a random id of the cluster, which a restore or a recovery keeps. It is "" below feature level 3, and until
     the node has applied the entry that sets it.
-    generation: 0 for a cluster that was founded. Each restore and recovery raises it.
+    generation: 0 for a cluster that was never restored or recovered. Each restore and recovery raises it.
     """
 
     cluster_id: str

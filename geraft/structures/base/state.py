@@ -273,7 +273,7 @@ class StructureState(ReplicatedObject):
 
     @command
     def delete(self, name: str) -> bool:
-        """Delete a structure with all its contents; return whether it existed. Leases on it are lost."""
+        """Delete a structure with all its contents; return whether it existed. Claim leases on it are lost."""
         self._watched.pop(name, None)
         self._touch(name)
         notify(deletion_topic(name))

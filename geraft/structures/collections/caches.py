@@ -306,6 +306,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         self.cull_frequency = cull_frequency
 
     def get(self, key: Any, default: Any = None) -> Any:
+        """Return the value of the key, or `default` if the key is missing."""
         return call_store(self.store.cache_get, self.name, [checked_key(key)]).get(key, default)
 
     def get_many(self, keys: Iterable[Any]) -> dict[Any, V]:
@@ -319,7 +320,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return call_store(self.store.cache_length, self.name)
 
     def iter_keys(self, prefix: str = "") -> Iterator[str]:
-        """Iterate over the text keys that begin with the prefix, in sorted order, with one query for each page of
+        """Iterate over the text keys that begin with the prefix, in sorted order, with one query for each batch of
         keys.
 
         A key that exists throughout the iteration is returned once; keys that are added or removed meanwhile may be
@@ -386,4 +387,5 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return call_store(self.store.cache_delete, self.name, [checked_key(key) for key in keys])
 
     def clear(self) -> None:
+        """Remove all items."""
         call_store(self.store.cache_clear, self.name)

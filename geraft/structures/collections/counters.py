@@ -62,6 +62,7 @@ class Counter(StructureHandle[CounterCommands]):
 
     @property
     def value(self) -> Any:
+        """The present value."""
         return call_store(self.store.counter_value, self.name)
 
     def add(self, amount: Any = 1) -> Any:

@@ -75,16 +75,20 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     @overload
     def get(self, key: K, /, default: V | T) -> V | T: ...
     def get(self, key: K, /, default: Any = None) -> Any:
+        """Return the value of the key, or `default` if the key is missing."""
         found = call_store(self.store.dict_get, self.name, checked_key(key))
         return found[0] if found else default
 
     def keys(self) -> PagedKeys[K]:
+        """Return a view of the keys."""
         return PagedKeys(self)
 
     def items(self) -> PagedItems[K, V]:
+        """Return a view of the (key, value) pairs."""
         return PagedItems(self)
 
     def values(self) -> PagedValues[V]:
+        """Return a view of the values."""
         return PagedValues(self)
 
     @overload
@@ -92,6 +96,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     @overload
     def pop(self, key: K, /, default: V | T) -> V | T: ...
     def pop(self, key: K, /, default: Any = MISSING) -> Any:
+        """Remove the key, and return its value. For a missing key, return `default` if given, or raise KeyError."""
         found = call_store(self.store.dict_pop, self.name, checked_key(key))
         if found:
             return found[0]
@@ -111,6 +116,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     @overload
     def setdefault(self, key: K, default: V, /) -> V: ...
     def setdefault(self, key: K, default: Any = None, /) -> Any:
+        """Set the key to `default` if it is missing, and return the value of the key."""
         return call_store(self.store.dict_set_default, self.name, checked_key(key), default)
 
     def update(self, other: Any = (), /, **others: Any) -> None:
@@ -118,6 +124,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         call_store(self.store.dict_update, self.name, dict(other, **others))
 
     def clear(self) -> None:
+        """Remove all items."""
         call_store(self.store.dict_clear, self.name)
 
     def copy(self) -> dict[K, V]:
@@ -186,7 +193,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         after: int | None = None,
         timeout_seconds: float | None = None,
     ) -> Watch[K, V]:
-        """Return an iterator over the changes from now on: for change in accounts.watch("eu/"): ...
+        """Return an iterator over the changes from now on: `for change in accounts.watch("eu/")`.
 
         prefix: report only keys that start with this prefix.
         initial: whether to report the present items first.

@@ -40,13 +40,16 @@ class EventCommands(StructureState):
 class Event(StructureHandle[EventCommands]):
     """A flag that callers can wait for, with the interface of threading.Event.
 
-    store.event("imported").set()
-    store.event("imported").wait()
+        store.event("imported").set()
+        store.event("imported").wait()
+
+    The two calls may run in different processes.
     """
 
     kind = "event"
 
     def is_set(self) -> bool:
+        """Return whether the event is set."""
         return call_store(self.store.event_is_set, self.name)
 
     def set(self) -> None:
@@ -54,6 +57,7 @@ class Event(StructureHandle[EventCommands]):
         call_store(self.store.event_set, self.name)
 
     def clear(self) -> None:
+        """Reset the event, so that later calls of wait() block."""
         call_store(self.store.event_clear, self.name)
 
     def wait(self, timeout: float | None = None) -> bool:

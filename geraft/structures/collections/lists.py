@@ -294,15 +294,19 @@ class List(StructureHandle[ListCommands], MutableSequence[T]):
         return self
 
     def insert(self, index: SupportsIndex, value: T) -> None:
+        """Insert the value before the index."""
         call_store(self.store.list_insert, self.name, [value], integer(index))
 
     def append(self, value: T) -> None:
+        """Add the value at the end."""
         call_store(self.store.list_insert, self.name, [value], None)
 
     def extend(self, values: Iterable[T]) -> None:
+        """Add all values at the end, in one log entry."""
         call_store(self.store.list_insert, self.name, list(values))
 
     def pop(self, index: SupportsIndex = -1) -> T:
+        """Remove and return the item at the index. Raises IndexError if there is no such item."""
         found = call_store(self.store.list_pop, self.name, integer(index))
         if not found:
             raise IndexError("pop index out of range" if len(self) else "pop from empty list")
@@ -310,10 +314,12 @@ class List(StructureHandle[ListCommands], MutableSequence[T]):
         return value
 
     def remove(self, value: T) -> None:
+        """Remove the first item that equals the value. Raises ValueError if there is none."""
         if not call_store(self.store.list_remove, self.name, value):
             raise ValueError("list.remove(x): x not in list")
 
     def clear(self) -> None:
+        """Remove all items."""
         call_store(self.store.list_delete, self.name, (None, None, None))
 
     def copy(self) -> list[T]:
@@ -321,15 +327,18 @@ class List(StructureHandle[ListCommands], MutableSequence[T]):
         return list(self)
 
     def index(self, value: Any, start: SupportsIndex = 0, stop: SupportsIndex = sys.maxsize) -> int:
+        """Return the index of the first item that equals the value. Raises ValueError if there is none."""
         found, _ = call_store(self.store.list_find, self.name, value, integer(start), integer(stop))
         if found < 0:
             return [].index(value)  # raises ValueError with the message of this version of Python
         return found
 
     def count(self, value: Any) -> int:
+        """Return the number of items that equal the value."""
         return call_store(self.store.list_find, self.name, value)[1]
 
     def reverse(self) -> None:
+        """Reverse the order of the items in place."""
         call_store(self.store.list_reverse, self.name)
 
     def sort(self, *, key: Callable[[T], Any] | None = None, reverse: bool = False) -> None:

@@ -165,6 +165,7 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         return read_pages(lambda *place: call_store(self.store.set_page, self.name, *place), lambda value: value)
 
     def add(self, value: T) -> None:
+        """Add the value, unless the set already has it."""
         self.add_new(value)
 
     def add_new(self, value: T) -> bool:
@@ -173,13 +174,16 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         return bool(call_store(self.store.set_add, self.name, [checked_key(value)]))
 
     def discard(self, value: T) -> None:
+        """Remove the value if the set has it."""
         call_store(self.store.set_remove, self.name, [_lookup_key(value)])
 
     def remove(self, value: T) -> None:
+        """Remove the value. Raises KeyError if it is missing."""
         if not call_store(self.store.set_remove, self.name, [_lookup_key(value)]):
             raise KeyError(value)
 
     def pop(self) -> T:
+        """Remove and return one value. Raises KeyError if the set is empty."""
         found = call_store(self.store.set_pop, self.name)
         if not found:
             raise KeyError("pop from an empty set")
@@ -187,6 +191,7 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         return value
 
     def clear(self) -> None:
+        """Remove all values."""
         call_store(self.store.set_keep, self.name, [])
 
     def copy(self) -> set[T]:
@@ -196,6 +201,7 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
     # Atomic: each is one log entry
 
     def update(self, *others: Iterable[T]) -> None:
+        """Add the values of all arguments, in one log entry."""
         call_store(self.store.set_add, self.name, _values_of(map(self._ordered, others)))
 
     def difference_update(self, *others: Iterable[Any]) -> None:
@@ -264,6 +270,7 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         __hash__ = None
 
     def isdisjoint(self, other: Iterable[Any]) -> bool:
+        """Return whether the set has no value in common with `other`. Reads the whole set."""
         return self.copy().isdisjoint(other)
 
     def union(self, *others: Iterable[Any]) -> set[Any]:

@@ -232,12 +232,15 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
             yield from page
 
     def keys(self) -> PagedKeys[T]:
+        """Return a view of the members."""
         return PagedKeys(self)
 
     def items(self) -> PagedItems[T, Any]:
+        """Return a view of the (member, score) pairs."""
         return PagedItems(self)
 
     def values(self) -> PagedValues[Any]:
+        """Return a view of the scores."""
         return PagedValues(self)
 
     def copy(self) -> dict[T, Any]:
@@ -263,6 +266,7 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         call_store(self.store.sorted_put, self.name, dict(other, **others))
 
     def clear(self) -> None:
+        """Remove all members."""
         call_store(self.store.sorted_clear, self.name)
 
     def incr(self, member: T, amount: Any = 1) -> Any:
@@ -302,6 +306,7 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         return self._pop(True)
 
     popitem = pop_last
+    """Another name of the method pop_last()."""
 
     def _pop(self, last: bool) -> tuple[T, Any]:
         found = call_store(self.store.sorted_pop, self.name, last)

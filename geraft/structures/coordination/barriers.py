@@ -116,6 +116,7 @@ class Barrier(ClaimHandle):
 
     @property
     def broken(self) -> bool:
+        """Whether the barrier is broken."""
         return call_store(self.store.barrier_broken, self.name)
 
 
@@ -146,7 +147,7 @@ class DoubleBarrier(ClaimHandle):
     def release(self, timeout_seconds: float | None = None) -> None:
         """Finish, and block until all others have finished, for at most timeout_seconds.
 
-        Raises LeaseLost if the lease of this process had ended before.
+        Raises LeaseLost if the claim lease of this process had ended before.
         """
         super().release()
         deadline = deadline_after(timeout_seconds)
@@ -157,4 +158,6 @@ class DoubleBarrier(ClaimHandle):
         wait_for(look, (self.kind, self.name), deadline, self.store)
 
     enter = acquire
+    """Another name of the method acquire()."""
     leave = release
+    """Another name of the method release()."""

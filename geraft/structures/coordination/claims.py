@@ -36,9 +36,10 @@ RELEASE_SECONDS = 5.0
 
 
 class ClaimHandle(StructureHandle[ClaimCommands]):
-    """The base class of structures that a caller holds under a lease. A thread of this process renews the lease.
+    """The base class of structures that a caller holds under a claim lease. A thread of this process renews the claim
+    lease.
 
-    Within a process, all handles with the same name and store share their leases.
+    Within a process, all handles with the same name and Structures object share their claim leases.
     """
 
     exclusive: ClassVar[bool] = True
@@ -46,9 +47,10 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     thread_bound: ClassVar[bool] = False
     """Whether only the thread that acquired a claim may release it."""
     retakes_lost_place: ClassVar[bool] = True
-    """Whether a waiting caller queues again if the lease of its waiting claim has expired."""
+    """Whether a waiting caller queues again if the claim lease of its waiting claim has expired."""
     may_read_stale: ClassVar[bool] = False
-    """Whether queries follow a store with stale reads, on which a held lock could seem free."""
+    """Whether this structure uses stale reads if its Structures object does. In a stale read, a held lock could seem
+    free."""
     not_held: ClassVar[str] = ""
     """The error message for a release() without a held claim, if the corresponding class in `threading` defines one."""
     limit = 0
@@ -60,7 +62,8 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
     @property
     def token(self) -> Token:
-        """The fencing token of the caller's lease. Raises LeaseLost if the lease may have ended, like check."""
+        """The fencing token of the caller's claim lease. Raises LeaseLost if the claim lease may have ended, like
+        check."""
         lease = self._lease()
         lease.check()
         assert lease.token is not None
@@ -68,12 +71,13 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
     @property
     def lost(self) -> bool:
-        """Whether the caller has acquired a claim and not released it, but its lease may have ended."""
+        """Whether the caller has acquired a claim and not released it, but its claim lease may have ended."""
         lease = self._own()
         return lease is not None and not lease.holds
 
     def check(self) -> None:
-        """Raises LeaseLost if the lease may have ended, and RuntimeError if the caller holds nothing. Does not block.
+        """Raises LeaseLost if the claim lease may have ended, and RuntimeError if the caller holds nothing. Does not
+        block.
 
         In long work, call it before each step that must not run concurrently with another holder.
         """
@@ -87,8 +91,8 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         """Release the claim that this thread acquired last.
 
         If this thread holds none, a claim of another thread of the process is released, except for an RLock. Raises
-        RuntimeError if no claim is held, and LeaseLost if the lease had already ended. The claim is released even if a
-        signal handler raises during the call, for example at a time limit.
+        RuntimeError if no claim is held, and LeaseLost if the claim lease had already ended. The claim is released even
+        if a signal handler raises during the call, for example at a time limit.
         """
         lease: Lease | None = None
         depth: int | None = None

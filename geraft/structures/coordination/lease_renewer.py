@@ -46,7 +46,7 @@ class Token(NamedTuple):
     """A fencing token: each later holder of the same lock or message gets a higher token.
 
     A storage system that refuses tokens lower than the highest it has seen is safe from a holder that does not know yet
-    that its lease has ended.
+    that its claim lease has ended.
     """
 
     generation: int
@@ -137,7 +137,7 @@ class Lease:
 
 
 class LeasedItem:
-    """An item, such as a message or a slot, that a caller holds while this process renews its lease."""
+    """An item, such as a message or a slot, that a caller holds while this process renews its claim lease."""
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease

@@ -16,13 +16,13 @@ class Lock(ClaimHandle):
         with store.lock("report") as lock:
             write_report(token=lock.token)
 
-    Waiters get the lock in FIFO order. A thread of the process renews the lease for as long as the lock is held. If the
-    process dies, the lock is released after lease_seconds. If the cluster can't be reached for most of lease_seconds,
-    the lock is lost: `lost` is true, `check` and the end of the with block raise LeaseLost, and the signal lease_lost
-    is sent.
+    Waiters get the lock in FIFO order. The holder has a claim lease: a right to the lock that expires unless it is
+    renewed. A thread of the process renews the claim lease for as long as the lock is held. If the process dies, the
+    lock is released after lease_seconds. If the cluster can't be reached for most of lease_seconds, the lock is lost:
+    `lost` is true, `check` and the end of the with block raise LeaseLost, and the signal lease_lost is sent.
 
-    A holder treats its lease as valid for 82% of lease_seconds, counted from the moment before it sent the request.
-    This margin tolerates clocks whose speeds differ by 10%.
+    A holder treats its claim lease as valid for 82% of lease_seconds, counted from the moment before it sent the
+    request. This margin tolerates clocks whose speeds differ by 10%.
 
     A with block releases the lock wherever an exception interrupts it: Ctrl-C, gevent.Timeout, or the time limit of a
     task queue. Without a block, the caller has to handle exceptions just after acquire() and just before release(). If

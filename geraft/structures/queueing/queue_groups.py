@@ -55,8 +55,8 @@ class QueueGroup(Generic[T]):
         can't be reached. Raises queue.Empty after the timeout, and after stop().
 
         acknowledge: processed messages to acknowledge, like Queue.acknowledge_many(). They must all belong to one
-        cluster. They are acknowledged in the same log entry as the first attempt to take messages. If the leases of
-        some had already ended, a warning is logged, and these messages are delivered again.
+        cluster. They are acknowledged in the same log entry as the first attempt to take messages. If the claim leases
+        of some had already ended, a warning is logged, and these messages are delivered again.
         """
         deadline = deadline_after(timeout) if block else 0
         take = self._new_take(count, deadline)

@@ -47,7 +47,7 @@ class DeadLetter(NamedTuple, Generic[T]):
 
 
 class Message(LeasedItem, Generic[T]):
-    """A message that this caller has taken. Its lease is renewed while this process lives.
+    """A message that this caller has taken. Its claim lease is renewed while this process lives.
 
     Used as a context manager, the message is acknowledged at the end of the block, or given back if the block raises.
 
@@ -86,7 +86,7 @@ class Message(LeasedItem, Generic[T]):
         """Whether the message is released when this object is deleted, even if its value was already read.
 
         If True, this process keeps the message during a cluster outage of any length, just like a message in a `with`
-        block. With a single voter, an outage that outlasts the lease ends it.
+        block. With a single voter, an outage that outlasts the claim lease ends it.
         """
         return self._ends_with_object
 
@@ -95,18 +95,18 @@ class Message(LeasedItem, Generic[T]):
         self._ends_with_object = self._lease.outlasts_outages = ends
 
     def acknowledge(self, change: Callable[[Transaction], object] | None = None) -> None:
-        """Mark the message as processed, and delete it. Raises LeaseLost if the lease had already ended.
+        """Mark the message as processed, and delete it. Raises LeaseLost if the claim lease had already ended.
 
         change: a transaction function, like the one for store.transact(). Its changes are applied in the same log entry
         as the acknowledgement, and only if this caller still holds the message. If the function raises, or its changes
         are rejected, the caller still holds the message. In a Worker, that log entry also takes the next message, so
         call acknowledge() last.
 
-        If the cluster does not answer for the duration of a lease, this raises OutcomeUnknown. Once the cluster is
-        reachable again, this process acknowledges the message in the background, or gives it back if `change` was
+        If the cluster does not answer for the duration of a claim lease, this raises OutcomeUnknown. Once the cluster
+        is reachable again, this process acknowledges the message in the background, or gives it back if `change` was
         passed. A Worker does not raise, but waits for the cluster.
 
-        If the cluster's answer is lost and the lease ends before the retry, this method returns normally, but the
+        If the cluster's answer is lost and the claim lease ends before the retry, this method returns normally, but the
         message is delivered again.
         """
         take = self._carrier.next_take() if self._carrier is not None and change is not None else None
@@ -219,8 +219,8 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     the message is delivered again 10 s later, and the lost delivery counts as an attempt. Queues with attempts_max=1
     therefore never assign messages in this way.
 
-    While the cluster has no majority, a `with` block or Worker keeps its message, and check() raises until the lease is
-    renewed.
+    While the cluster has no majority, a `with` block or Worker keeps its message, and check() raises until the claim
+    lease is renewed.
     """
 
     kind = "queue"
@@ -299,9 +299,11 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
             return message.value
 
     def put_nowait(self, item: T) -> None:
+        """Add a message without waiting for room. Raises queue.Full."""
         self.put(item, block=False)
 
     def get_nowait(self) -> T:
+        """Remove and return the next message without waiting for one. Raises queue.Empty."""
         return self.get(block=False)
 
     def qsize(self) -> int:
@@ -310,9 +312,11 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         return ready + delayed
 
     def empty(self) -> bool:
+        """Return whether no message is ready or delayed."""
         return not self.qsize()
 
     def full(self) -> bool:
+        """Return whether the queue has reached `maxsize`."""
         return 0 < self.maxsize <= self.qsize()
 
     def task_done(self) -> None:
@@ -336,14 +340,15 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     # Delivery at least once
 
     def take(self, block: bool = True, timeout: float | None = None) -> Message[T]:
-        """Take the next message under a lease, which a thread of this process renews until the message is processed.
+        """Take the next message under a claim lease, which a thread of this process renews until the message is
+        processed.
 
         Waits for at most `timeout` seconds. Raises queue.Empty.
         """
         return self._take(_deadline(block, timeout))[0]
 
     def take_many(self, count: int, block: bool = True, timeout: float | None = None) -> list[Message[T]]:
-        """Take up to `count` messages in one log entry, each under its own lease.
+        """Take up to `count` messages in one log entry, each under its own claim lease.
 
         Returns fewer if their values exceed 4 MiB. Waits for the first one for at most `timeout` seconds. Raises
         queue.Empty.
@@ -351,9 +356,10 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         return self._take(_deadline(block, timeout), count)
 
     def acknowledge_many(self, messages: Iterable[Message[T]]) -> list[Message[T]]:
-        """Acknowledge messages of this queue in one log entry. Returns the messages whose leases had already ended.
+        """Acknowledge messages of this queue in one log entry. Returns the messages whose claim leases had already
+        ended.
 
-        If the cluster does not answer for the duration of a lease, this raises OutcomeUnknown. The process then
+        If the cluster does not answer for the duration of a claim lease, this raises OutcomeUnknown. The process then
         acknowledges the messages in the background once the cluster is reachable again.
         """
         given = list(messages)

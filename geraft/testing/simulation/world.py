@@ -238,7 +238,7 @@ class World(ABC):
     turn_mean: float
     calls_per_second: float
     patience_seconds: float
-    """Time within which a leader without a quorum must step down."""
+    """Time within which a leader without a majority must step down."""
     _last_number: int
 
     @property
