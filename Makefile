@@ -25,7 +25,7 @@ FIRST_TIER := not (slow or extended or long)
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
 	test-django6 chromium environments prove fuzz lint types fix proto bench bench-peers bench-models bench-grown \
-	bench-pages docs release clean
+	bench-pages reference docs release clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -122,7 +122,10 @@ bench-pages: $(VENV)/peers ## Whole pages under gunicorn, compared with PostgreS
 	$(BIN)/python benchmarks/pages.py $(ARGS)
 	$(if $(ARGS),,$(BIN)/python benchmarks/reads_beside_writes.py)
 
-docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/docs
+reference: | $(VENV)/made ## Generate docs/reference from the docstrings
+	$(BIN)/python -m tools.reference
+
+docs: $(VENV)/docs ## The manual as HTML, in build/docs
 	$(BIN)/sphinx-build -q -W --keep-going -j auto -c docs -d build/doctrees . build/docs
 	@echo "open build/docs/index.html"
 

@@ -35,7 +35,8 @@ def test_help_and_architecture_have_the_groups_of_the_tiers(group: str) -> None:
 def test_each_package_is_listed_for_users_or_says_that_it_is_internal() -> None:
     listed = set().union(*map(listed_in_help, GROUPS))
     reference = "".join(page.read_text() for page in (ROOT / "docs" / "reference").glob("*.md"))
-    documented = set(re.findall(r"automodule:: geraft\.(\S+)", reference))
+    documented = set(re.findall(r"^## geraft\.(\S+)", reference, re.MULTILINE))
+    assert len(documented) > 20
     assert {name.partition(".")[0] for name in documented} <= listed
     for init in (ROOT / "geraft").glob("*/**/__init__.py"):
         name = ".".join(init.parent.relative_to(ROOT / "geraft").parts)
@@ -44,7 +45,10 @@ def test_each_package_is_listed_for_users_or_says_that_it_is_internal() -> None:
 
 
 @pytest.mark.slow
-def test_example_in_the_help_runs_and_keeps_its_state(tmp_path: Path) -> None:
+def test_example_in_the_help_can_be_pasted_into_the_prompt_and_keeps_its_state(tmp_path: Path) -> None:
     example = textwrap.dedent(HELP[HELP.index("    import geraft") : HELP.index("Users import")])
-    command = [sys.executable, "-c", example.replace("127.0.0.1:7001", free_addresses(1)[0])]
-    assert [subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120) for _ in range(2)] == ["1\n", "2\n"]
+    pasted = example.replace("127.0.0.1:7001", free_addresses(1)[0])
+    for expected in ("1\n", "2\n"):
+        command = [sys.executable, "-i"]
+        done = subprocess.run(command, input=pasted, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+        assert (done.returncode, done.stdout) == (0, expected), done.stderr

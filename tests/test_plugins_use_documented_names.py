@@ -1,6 +1,6 @@
 """The plugins for signals use only names that the API reference has, like a plugin of another author.
 
-Sphinx reads docs/reference/ and lists the documented names. mypy finds the class of each attribute that a plugin uses.
+The documented names are read from docs/reference/. mypy finds the class of each attribute that a plugin uses.
 So the check misses the attributes of values that have the type Any, and names that a plugin computes for getattr.
 """
 
@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import ast
 import os
-import subprocess
+import pkgutil
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,7 +17,6 @@ from pathlib import Path
 import pytest
 
 pytest.importorskip("mypy", reason="make .venv/dev installs it")
-pytest.importorskip("myst_parser", reason="make .venv/dev installs it")
 
 from mypy import build, nodes, types
 from mypy.options import Options
@@ -28,30 +28,6 @@ ROOT = Path(__file__).resolve().parent.parent
 PLUGINS = {
     f"geraft_{name}": ROOT / f"plugins/geraft-{name}/geraft_{name}.py" for name in ("audit", "otel", "prometheus")
 }
-LIST_NAMES = r"""
-import pkgutil, re, sys
-from sphinx.application import Sphinx
-
-def print_members(kind, members):
-    module = sys.modules[kind.__module__].__name__  # the __module__ of a moved class is its earlier path
-    print(*(f"{module}.{kind.__qualname__}.{member}" for member in members))
-
-pages = {"include_patterns": ["docs/reference/*.md"], "root_doc": "docs/reference/geraft"}
-site = Sphinx(".", "docs", sys.argv[1], sys.argv[1], "dummy", pages, status=None)
-site.builder.read()
-for name, entry in site.env.domaindata["py"]["objects"].items():
-    if entry.aliased:  # the internal path of a class, which the page does not show
-        continue
-    print(name)
-    owner, _, member = name.rpartition(".")
-    if entry.objtype in ("class", "exception"):  # its signature and its docstring may show further attributes
-        kind = pkgutil.resolve_name(name)
-        print_members(kind, getattr(kind, "__dataclass_fields__", ()))
-        print_members(kind, re.findall(r"^ *(\w+): ", kind.__doc__ or "", re.MULTILINE))
-    elif entry.objtype != "module" and isinstance(kind := pkgutil.resolve_name(owner), type):
-        print_members(kind, [member])
-"""
-"""Prints the names in the reference. Like mypy, it names a member after the module that defines its class."""
 CARELESS_PLUGIN = """
 import geraft.threads.native
 from geraft import RaftNode, signals, tracing
@@ -72,12 +48,31 @@ def is_of_geraft(name: str) -> bool:
     return name.partition(".")[0] == "geraft"
 
 
+def documented_members(path: str, description: str) -> Iterator[str]:
+    """Yield the members that the reference shows for a class. As in mypy, their names begin with its real module."""
+    kind = pkgutil.resolve_name(":".join(path.rsplit(".", 1)))
+    module = sys.modules[kind.__module__].__name__  # the __module__ of a moved class is its earlier path
+    members = [
+        *re.findall(r"^(?:#### `\w+\.|- \*\*`)(\w+)`", description, re.MULTILINE),  # methods and attributes
+        *re.findall(r"\[`(\w+)`\]\(#\w+\)", description),  # links to methods that another class shares
+        *re.findall(r"^ *(\w+): ", kind.__doc__ or "", re.MULTILINE),
+        *getattr(kind, "__dataclass_fields__", getattr(kind, "_fields", ())),  # the signature shows them
+    ]
+    yield from (f"{module}.{kind.__qualname__}.{member}" for member in members)
+
+
 @pytest.fixture(scope="module")
-def documented(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    command = [sys.executable, "-c", LIST_NAMES, str(tmp_path_factory.mktemp("reference"))]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return set(done.stdout.split())
+def documented() -> set[str]:
+    names = {"geraft"}
+    for file in (ROOT / "docs" / "reference").glob("*.md"):
+        for section in re.split(r"\n###? ", file.read_text()):
+            if module := re.match(r"(geraft\.\S+)\n", section):
+                names.add(module[1])
+            elif heading := re.match(r"(\w+) `(\S+)`\n", section):
+                names.add(heading[2])
+                if heading[1] == "class":
+                    names.update(documented_members(heading[2], section))
+    return names
 
 
 @pytest.fixture(scope="module")
