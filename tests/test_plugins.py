@@ -321,7 +321,8 @@ def test_new_plugin_rejects_a_taken_name(tmp_path: Path, monkeypatch: pytest.Mon
 def test_plugin_tutorial_works(tmp_path: Path) -> None:
     """Runs the commands in order, in an environment with geraft but without plugins."""
     page = (ROOT / "docs" / "plugins.md").read_text()
-    taught = page.partition("## Create a plugin")[2].partition("\n## ")[0]
+    headings = ("## Create a plugin", "## Install it on other machines")
+    taught = "".join(page.partition(heading)[2].partition("\n## ")[0] for heading in headings)
     commands = "".join(re.findall(r"```sh\n(.*?)```", taught, re.DOTALL)).splitlines()
     assert len(commands) >= 6
     venv.create(tmp_path / "venv", symlinks=True)

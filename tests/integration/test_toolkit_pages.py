@@ -19,6 +19,7 @@ from click.testing import CliRunner
 from geraft import Client, Config, OpenedNode, RaftNode, Refused, SqliteStorage
 from geraft.cli import main
 from geraft.cli.plugins import CODE
+from geraft.errors import NodeStopped
 from geraft.structures import Structures
 from geraft.testing.cluster import Cluster, free_addresses, wait_until
 
@@ -63,6 +64,20 @@ def test_alarm_acts_only_in_the_process_of_the_node(code: str, sender: type, thr
     names["threading"] = Mock()
     names["leader_changed"](Mock(spec=sender), leader_id="")
     assert names["threading"].Thread.call_count == thread_count
+
+
+@pytest.mark.parametrize(
+    ("access_role", "error", "status"),
+    [("read", None, "200 OK"), ("", None, "403 Forbidden"), ("read", NodeStopped("n1"), "503 Service Unavailable")],
+)
+def test_plugin_page_checks_access_and_reports_a_stopped_node(
+    access_role: str, error: Exception | None, status: str
+) -> None:
+    names: dict[str, Any] = {}
+    exec(example("plugins.md", "def page"), names)
+    start_response = Mock()
+    names["page"](Mock(status=Mock(side_effect=error)))({"geraft.role": access_role}, start_response)
+    assert [call.args[0] for call in start_response.call_args_list] == [status]
 
 
 SITE = """
