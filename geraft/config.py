@@ -87,7 +87,7 @@ def _tunable(default: float, *, cluster: bool = False, may_be_zero: bool = False
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Settings of one node. docs/configuration.md lists them, and marks those that RaftNode.tune can change.
+    """Settings of one node. docs/configuration.md lists them, and marks those that RaftNode.tune can't change.
 
     Times are in seconds, sizes in bytes. The heartbeat interval and the election timeout must be equal on all nodes of
     a cluster.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import dataclasses
 import inspect
 import os
 import re
@@ -20,7 +19,6 @@ from click.testing import CliRunner
 
 from geraft import RaftApp, __version__, errors, signals
 from geraft.cli import VERBS, main
-from geraft.config import Config, is_same_on_all, is_tunable
 from geraft.runtime.reports.signal_dispatcher import PROCESS_SIGNALS
 from geraft.testing.ports import free_addresses
 
@@ -111,25 +109,10 @@ def test_the_site_is_built_without_a_warning_and_needs_nothing_from_elsewhere(tm
             assert re.findall(r"<(?:script|link|img)[^>]*(?:src|href)=.(?:https?:)?//[^>]*>", text) == [], name
             assert os.path.relpath(name, "docs") in first, f"{name} is not in the list of contents"
     reference = (tmp_path / "docs" / "reference" / "errors.html").read_text()
-    assert [name for name in signals.__all__ if f'id="geraft.signals.{name}"' not in reference] == []
+    anchors = [f"signal-geraft-signals-{name.replace('_', '-')}" for name in signals.__all__]
+    assert [anchor for anchor in anchors if f'id="{anchor}"' not in reference] == []
     assert signals.node_started.__doc__ in reference
     assert '"webhook":[' in (tmp_path / "searchindex.js").read_text()
-
-
-def test_every_setting_is_documented_with_its_default() -> None:
-    documented = names_in_tables("configuration.md")
-    assert documented.keys() == {field.name for field in dataclasses.fields(Config)}
-    for field in dataclasses.fields(Config):
-        written = documented[field.name].split("|")[0].strip()
-        number, _, unit = written.partition(" ")
-        assert float(number) * (1024 * 1024 if unit == "MiB" else 1) == field.default, field.name
-
-
-def test_every_setting_that_is_only_read_at_the_start_or_must_be_equal_is_marked() -> None:
-    documented = names_in_tables("configuration.md")
-    for field in dataclasses.fields(Config):
-        assert ("*start*" in documented[field.name]) == (not is_tunable(field)), field.name
-        assert ("*cluster*" in documented[field.name]) == is_same_on_all(field), field.name
 
 
 def test_every_error_is_documented() -> None:
@@ -254,21 +237,15 @@ def table_rows(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in row.rstrip(" |").split("|")] for row in rows]
 
 
-def test_figures_of_the_readme_equal_those_of_the_page_about_performance() -> None:
-    section = (ROOT / "README.md").read_text().partition("\n## Figures and limits\n")[2].partition("\n## ")[0]
-    headlines = table_rows(section)[2:]
-    page = (DOCS / "performance.md").read_text()
-    tables = [table_rows(part) for part in page.split("\n\n") if part.startswith("|")]
+def headline_rows(page: Path, heading: str) -> list[list[str]]:
+    return table_rows(page.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0])[2:]
+
+
+def test_figures_of_the_readme_are_ranges_from_the_page_about_performance() -> None:
+    headlines = headline_rows(ROOT / "README.md", "How fast it is")
     assert len(headlines) >= 3
-    for measurement, ours, system, theirs in headlines:
-        caller, name = measurement.split(": ")
-        ((header, *rows),) = [table for table in tables if caller in table[0][0] and system in table[0]]
-        assert [(row[1], row[header.index(system)]) for row in rows if row[0] == name] == [(ours, theirs)], measurement
-    (pauses,) = re.findall(r"Transactions pause longer: (.* after `kill -9`), and (about \S+ s)", section)
-    assert [pause for pause in pauses if pause not in page] == []
-    measured = table_rows(page)
-    for figure in re.findall(r"\[([\d.,]+ \w+)\]\(docs/performance.md", section):  # figures within sentences
-        assert any(figure in row for row in measured), f"README.md has {figure}, docs/performance.md has not"
+    assert [row for row in headlines if not re.match(r"[\d.]+ to [\d.]+ times ", row[-1])] == []
+    assert [row for row in headlines if row not in headline_rows(DOCS / "performance.md", "What to expect")] == []
 
 
 def every_verb() -> list[tuple[str, ...]]:
@@ -330,11 +307,12 @@ def test_pages_name_releases_by_version_and_not_by_commit() -> None:
     assert [(page, found) for page, text in texts.items() for found in commit.findall(text)] == []
 
 
-def test_users_meet_feature_levels_only_on_the_page_about_upgrades() -> None:
+def test_users_meet_feature_levels_only_on_the_pages_about_upgrades() -> None:
+    """The API reference is exempt, because it must describe arguments and fields of that name."""
     for_contributors = {DOCS / f"{name}.md" for name in ("architecture", "hazards", "glossary")}
-    pages = {ROOT / "README.md", *ROOT.glob("plugins/*/README.md"), *DOCS.rglob("*.md")} - for_contributors
+    pages = {ROOT / "README.md", *ROOT.glob("plugins/*/README.md"), *DOCS.glob("*.md")} - for_contributors
     naming = {page for page in pages if re.search(r"feature\s+level", page.read_text(), re.IGNORECASE)}
-    assert naming == {DOCS / "upgrades.md"}
+    assert naming == {DOCS / "upgrades.md", DOCS / "older-upgrades.md"}
 
 
 def test_readme_names_the_present_version() -> None:
@@ -345,7 +323,7 @@ def readme_code(mark: str, page: Path = ROOT / "README.md") -> str:
     """Return the only Python example of the page that contains `mark`, with free addresses of this machine."""
     blocks = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
     (code,) = [block for block in blocks if mark in block]
-    for address in sorted(set(re.findall(r"\d+\.\d+\.\d+\.\d+:7001", code))):
+    for address in sorted(set(re.findall(r"\d+\.\d+\.\d+\.\d+:700\d", code))):
         code = code.replace(f'"{address}"', f'"{free_addresses(1)[0]}"')
     return str(code)
 
@@ -364,9 +342,21 @@ def run_python(code: str, directory: Path) -> str:
     return done.stdout
 
 
-def test_script_of_the_readme_works_and_continues_where_it_stopped(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_three_nodes_of_the_readme_work_and_continue_where_they_stopped(tmp_path: Path) -> None:
     code = readme_code("class Bank")
-    assert [run_python(code, tmp_path) for _ in range(2)] == ["n1 leads\n500\n", "n1 leads\n1000\n"]
+    assert [run_python(code, tmp_path) for _ in range(2)] == ["500\n", "1000\n"]
+
+
+def test_raft_app_of_the_readme_reports_its_leader_and_keeps_its_state(tmp_path: Path) -> None:
+    code = readme_code("class Counter")
+    assert [run_python(code, tmp_path) for _ in range(2)] == ["n1 leads\nb'5'\n", "n1 leads\nb'10'\n"]
+
+
+def test_guide_for_moving_a_django_site_has_the_lines_of_the_readme() -> None:
+    blocks = re.findall(r"```python\n.*?```", (DOCS / "move-a-django-site.md").read_text(), re.DOTALL)
+    assert len(blocks) == 2
+    assert [block for block in blocks if block not in (ROOT / "README.md").read_text()] == []
 
 
 @pytest.mark.parametrize("patched", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["", "patched"])

@@ -19,11 +19,13 @@ NO_NUMBERS = [b"", b"five", b"1.5", b"1 1", b"\xff", b"%d" % (2**63 - 1), b"9" *
 NO_DEPOSITS = ["five", None, 1.5, -1]
 
 COMMAND_PREFIXES = {
+    "README.md:Counter": b"",
     "docs/groups.md:Counter": b"",
     "docs/services.md:Counter": b"",
     "docs/state-machine.md:Counter": b"",
     "docs/state-machine.md:Ledger": b"ann ",
     "docs/state-machine.md:Stock": b"tea ",
+    "docs/tutorial-state-machine.md:Counter": b"",
     "examples/lmdb_store/counter.py:Counter": b"",
 }
 """The apps that take bytes, each with the text before the number of its commands."""
@@ -34,7 +36,8 @@ CALLS: dict[str, list[tuple[Any, ...]]] = {
     "docs/feeds.md:Notes": [("write", "a", "text"), ("write", "a", None), ("write", [], "text"), ("remove", [])],
     "docs/objects.md:Bank": DEPOSITS,
     "docs/objects.md:Seats": [("hold", "a", 5), ("hold", "a", 5), ("hold", "b", "five"), ("hold", "b", float("nan"))],
-    "docs/state-machine.md:Accounts": [*DEPOSITS, ("deposit", "ann\nbob", 5), ("deposit", 1, 5)],
+    "docs/reference/geraft.md:Bank": DEPOSITS,
+    "docs/snapshots.md:Accounts": [*DEPOSITS, ("deposit", "ann\nbob", 5), ("deposit", 1, 5)],
     "docs/structures.md:Shop": [("book", "ann", 5), ("book", "ann", "five"), ("book", "ann", 1.5)],
     "docs/tutorial-script.md:Bank": DEPOSITS,
     "docs/web.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],

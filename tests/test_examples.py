@@ -53,6 +53,7 @@ PAGES = {
 PLAYED = {
     "README.md": "tests/test_docs.py",
     "docs/groups.md": "tests/integration/test_groups.py",
+    "docs/move-a-django-site.md": "tests/test_docs.py",
     "docs/move-a-flask-site.md": "plugins/geraft-flask/tests/test_flask_manual.py",
     "docs/structures.md": "tests/test_docs.py",
     "docs/uploads.md": "plugins/geraft-flask/tests/test_flask_uploads.py",
@@ -133,7 +134,7 @@ def check_geraft(words: list[str], *, has_site: bool = False) -> None:
             command.make_context("geraft", words, parent=context, default_map=defaults)  # type: ignore[union-attr]
         except click.MissingParameter:
             raise
-        except click.BadParameter:
+        except (click.BadParameter, click.exceptions.Exit):  # --version exits while it is parsed
             pass
 
 

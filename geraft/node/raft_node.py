@@ -278,7 +278,7 @@ class RaftNode(NodeMethods):
 
             node.tune(heartbeat_interval_seconds=0.2, election_timeout_seconds=2.0)
 
-        changes: fields of Config that docs/configuration.md marks as tunable. Either all or none are changed. They are
+        changes: fields of Config that need no restart (docs/configuration.md). All or none are changed. The changes are
         lost when the node restarts. Settings that must be equal on all nodes have to be set on each, as `geraft config
         set` does; read leases and exclusive leases stay valid while the nodes differ.
 

@@ -33,6 +33,8 @@ class ReplicatedObject:
 
             @geraft.command
             def deposit(self, account: str, cents: int) -> int:
+                if not isinstance(cents, int) or cents <= 0:
+                    raise geraft.Refused("a deposit must be a whole number above 0")
                 self.balances[account] = self.balances.get(account, 0) + cents
                 return self.balances[account]
 

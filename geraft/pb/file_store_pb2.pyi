@@ -3,7 +3,7 @@
 isort:skip_file
 The format of a FileStorage, except for the bytes of the entries. Field numbers are never reused.
 
-A store is a sequence of steps, one per call. docs/storage.md describes how they are laid out in files. To decode
+A store is a sequence of steps, one per call. geraft/storage/segment.py describes their layout in files. To decode
 one: protoc --decode geraft.file_store.Step proto/file_store.proto
 """
 
