@@ -48,17 +48,17 @@ class RaftApp(ABC):
 
     Threads: process_write, install_snapshot, save_snapshot and copy_snapshot run on one thread of the node, one at a
     time. process_read runs on several other threads, concurrently with them. fold_snapshot, open_snapshot and
-    delete_snapshot run on further threads. Protect shared data with a lock. No method runs on the node's hub, so
-    blocking delays no heartbeat. In a process patched by gevent, all methods run as greenlets of the hub in which the
-    node was started.
+    delete_snapshot run on further threads. Protect shared data with a lock. No method runs in the node's event loop, so
+    a method that blocks does not delay heartbeats. In a process patched by gevent, all methods run as greenlets of the
+    hub in which the node was started.
 
     Determinism: the same log must give the same state on every node. process_write may depend only on the state, the
     command, the index and the last time given to time_passed: not on clocks, random numbers or the order of a set.
 
     An app that wraps another one must pass on all methods and attributes, including those that RaftApp itself defines.
 
-    If the snapshot methods raise NotImplementedError, or the snapshot is empty, the node keeps its whole log. It logs
-    this, and tries again each time the log has doubled.
+    If the snapshot methods raise NotImplementedError, or the snapshot is empty, the node keeps its whole log. The node
+    reports that in its log output, and tries another snapshot each time the Raft log has doubled in size.
     """
 
     durable_snapshots: bool = True
@@ -103,8 +103,8 @@ class RaftApp(ABC):
         pauses until it succeeds, and meanwhile goes on voting and replicating.
 
         Every exception must leave the state unchanged, or the entry is applied twice. For that reason, store snapshots
-        in copy_snapshot(). If you store one in this method, after the state has changed, catch its errors and return
-        without a snapshot request.
+        in copy_snapshot(). If process_write itself stores a snapshot after it has changed the state, it must catch any
+        error of that step, and then return MakeSnapshot.NONE.
         """
 
     @abstractmethod
@@ -134,9 +134,8 @@ class RaftApp(ABC):
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         """Expire everything that is due at this log time. Does nothing by default.
 
-        The node calls this method on the thread of process_write, before each batch of entries whose time is later than
-        that of the previous entry. This includes entries without a command. So the same items expire at the same entry
-        on every node.
+        The node calls this method on the thread of process_write, before each batch of entries that advances the log
+        time. This includes entries without a command. So the same items expire at the same entry on every node.
 
         entry_index: the first index of the batch.
 
@@ -175,8 +174,8 @@ class RaftApp(ABC):
     def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
         """Return a hash of the state after entry_index, by which the nodes detect that their states differ.
 
-        Equal states must have equal hashes. Any bytes will do. For a small state you can return its snapshot, provided
-        that equal states have equal snapshots. Return None if no hash is available this time.
+        Equal states must have equal hashes. The hash may be any `bytes` value. For a small state you can return its
+        snapshot, provided that equal states have equal snapshots. Return None if no hash is available this time.
 
         All nodes call this method at the same entries, every Config.state_check_entries, on the thread of
         process_write. Later writes wait for the call. So either update the hash with each write, or return a function
@@ -226,9 +225,10 @@ class RaftApp(ABC):
 class DiskRaftApp(RaftApp):
     """State machine that stores its state on disk, so that a restarted node continues with that state.
 
-    Other apps get the newest snapshot and all later entries at each start. A DiskRaftApp gets only the entries that its
-    state lacks, and none twice. For this purpose it stores a few small records for the node beside its state. The
-    records hold the last applied index, and data that must match that index, such as the sessions of clients.
+    At each start, a node gives an ordinary RaftApp the newest snapshot and all later entries. A DiskRaftApp gets only
+    the entries that its state lacks, and none twice. For this purpose it stores a few small records for the node beside
+    its state. The records hold the last applied index, and data that must match that index, such as the sessions of
+    clients.
 
     All writes between two calls of commit() form one transaction together with the records. So after a crash the app
     has the state and the records of one commit. That commit need not be the last one: commit() does not have to wait

@@ -96,17 +96,18 @@ class Config:
     heartbeat_interval_seconds: float = _tunable(0.1, cluster=True)
     """Interval at which a leader sends heartbeats to each follower.
 
-    It is twice as long while there is nothing to replicate. Raise it for slow links, to at most a quarter of the
-    election timeout.
+    The interval doubles while there is nothing to replicate. Raise the setting for a slow network, to at most a quarter
+    of the election timeout.
     """
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
     """Minimum time after the last message of its leader before a follower starts an election. Read leases and exclusive
     leases depend on it.
 
-    Below 1 s, a busy interpreter may cause elections. A leader steps down if it has had no majority for this timeout
-    plus acceptable_pause_seconds. A follower that has granted the leader a read lease or an exclusive lease supports no
-    other candidate for this timeout, or for ten heartbeat intervals if that is shorter. When the leader's process ends,
-    the followers hold an election at once, unless that process has ended three times within ten election timeouts.
+    With a timeout below 1 s, a busy Python interpreter may cause needless elections. A leader steps down if it has had
+    no majority for this timeout plus acceptable_pause_seconds. After granting the leader a read lease or an exclusive
+    lease, a follower votes for no other node for a while: this timeout or ten heartbeat intervals, whichever is
+    shorter. When the leader's process ends, the followers hold an election at once, unless that process has ended three
+    times within ten election timeouts.
     """
     phi_threshold: float = _tunable(8.0)
     """Threshold of the phi accrual failure detector, at which a follower suspects that the leader has failed.
@@ -145,16 +146,16 @@ class Config:
     The range is 2 MiB to 2 GiB, and a command plus 4 KiB must fit. The default grows with command_bytes_max and
     append_bytes_max.
 
-    Larger entries that are already in the log still replicate, up to 256 MiB or this setting, whichever is larger. All
-    messages with such entries together take at most twice that size in a node's memory. Over gRPC there is no such
-    exception: this setting limits all messages. So if the log may have larger entries, set it to 268435456 on members
-    that receive their log over gRPC.
+    The log may already hold entries that exceed this setting. Such entries still replicate, up to 256 MiB or this
+    setting, whichever is larger. Together they take at most twice that limit in a node's memory. Over gRPC, however,
+    this setting limits all messages. If a member must receive such entries over gRPC, set its value to 268435456 (256
+    MiB).
     """
     client_streams_max: int = _fixed(512)
     """Maximum number of clients that a node serves at the same time. Further clients are referred to another member.
 
-    With certificates, an eighth of these slots is reserved: a client that already holds half of all slots can't take
-    the reserved ones. In a process that gevent has not patched, each gRPC client takes two threads.
+    If clients use certificates, an eighth of the limit is reserved. A client whose connections already take half of the
+    limit can't use that reserve. In a process that gevent has not patched, each gRPC client takes two threads.
     """
     reflection_streams_max: int = _fixed(0, may_be_zero=True)
     """Maximum number of concurrent callers of gRPC reflection, which lists services and messages; 0 disables it."""
@@ -191,7 +192,7 @@ class Config:
     """Number of entries that stay in the log although the newest snapshot covers them, for followers that lag a
     little.
 
-    They are kept only as far as they fit into cache_bytes_max. Followers that lag further fetch the snapshot.
+    These entries are kept only as far as they fit into cache_bytes_max. Followers that lag further fetch the snapshot.
     """
     feed_log_bytes_max: int = _tunable(1024 * MIB, may_be_zero=True)
     """Maximum number of bytes of the log that are kept for lagging consumers of feeds; 0 to keep nothing for them.
@@ -219,8 +220,9 @@ class Config:
     disk_reserve_bytes: int = _tunable(0, may_be_zero=True)
     """Free space on the node's disk below which writes that add data raise DiskFull.
 
-    With 0 it is a tenth of the disk, from 64 to 256 MiB, but at most a third of the disk. Unless you set a smaller
-    value, a node adds the room that its databases need to free space (docs/storage.md).
+    With 0, the reserve is a tenth of the disk, but at least 64 MiB and at most 256 MiB. On a very small disk it is a
+    third of the disk. Databases need temporary room in order to free space, and the node adds that room to the reserve
+    unless you set a smaller value (docs/storage.md).
     """
     stop_timeout_seconds: float = _tunable(10.0)
     """Longest duration of a stop, including the transfer of leadership. Commands that later() has queued are sent
@@ -228,7 +230,8 @@ class Config:
     read_threads: int = _fixed(4)
     """Number of native threads that run process_read.
 
-    They serve the reads that do not run in their caller's thread. In a process patched by gevent they are greenlets.
+    These threads serve the reads that do not run in their caller's thread. In a process patched by gevent they are
+    greenlets.
     """
     sessions_max: int = _tunable(1000)
     """Maximum number of open sessions for exactly-once writes. Beyond it the least recently used session expires.
@@ -318,7 +321,7 @@ class Config:
         return replace(cls(), **_declared(settings))
 
     def tuned(self, changes: Mapping[str, float]) -> Config:
-        """Return this config with other values for some tunable settings.
+        """Return a copy of this Config with new values for settings that can change while the node runs.
 
         Raises ConfigError for unknown settings, for those that are only read when the node starts, and for invalid
         values or combinations.

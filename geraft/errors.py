@@ -74,12 +74,13 @@ class MembershipPending(NothingHappened):
 
 
 class CatchUpFailed(NothingHappened):
-    """A server did not answer or did not catch up, so it did not become a voter. If it was added by this call, it was
+    """A node did not answer or did not catch up, so it did not become a voter. If it was added by this call, it was
     removed again."""
 
 
 class TransferFailed(NothingHappened):
-    """The leader did not change: the transfer did not start, or was aborted before the target was asked to campaign."""
+    """The leader did not change: the transfer did not start, or was aborted before the target was asked to start an
+    election."""
 
 
 class SnapshotFailed(NothingHappened):
@@ -87,12 +88,12 @@ class SnapshotFailed(NothingHappened):
 
 
 class Unreachable(NothingHappened):
-    """No server answered at the given addresses."""
+    """No node answered at the given addresses."""
 
     is_of_all_servers = False
-    """Whether the client has tried all servers that it knows, rather than a single one."""
+    """Whether the client has tried all nodes that it knows, rather than a single one."""
     is_unresponsive = False
-    """Whether the server accepted the connection but sent nothing in time, as a suspended or busy process does."""
+    """Whether the node accepted the connection but sent nothing in time, as a suspended or busy process does."""
 
 
 class NoFitProcess(Unreachable):
@@ -104,7 +105,7 @@ class NoFitProcess(Unreachable):
 
 
 class WrongCluster(Unreachable):
-    """The server at an address belongs to a different cluster than the client or the opened data directory does.
+    """The node at an address belongs to a different cluster than the client or the opened data directory does.
 
     is_final: whether the call was given up without a retry. That happens if a different cluster answers at all
     addresses, including the address of the directory's own node.
@@ -114,7 +115,7 @@ class WrongCluster(Unreachable):
 
 
 class UnknownGroup(NothingHappened):
-    """The server has no node of the requested group. The message lists the groups that it has."""
+    """The node has no node of the requested group. The message lists the groups that it has."""
 
 
 class Conflict(NothingHappened):
@@ -155,14 +156,15 @@ class NodeForked(Rejected, NothingHappened):
 
 
 class Refused(Rejected):
-    """The app refuses the command. Apps raise it in process_write, with the reason as its message:
+    """The state machine refuses the command. Raise this exception in a command method or in process_write, with the
+    reason as its message:
 
         if amount > self.balance:
             raise Refused(f"the balance is {self.balance}")
 
     The refusal is the result of the log entry, so it must be the same on every node: raise it before you change any
-    state, and let it depend on the state and the command only. The caller gets it as this exception; a subclass of
-    yours arrives as Refused.
+    state, and let it depend on the state and the command only. The caller always gets a plain Refused, even if you
+    raise a subclass.
     """
 
 
@@ -210,13 +212,14 @@ class LeaseLost(GeraftError, RuntimeError):
 
     Either the claim lease was not renewed in time, or the structure was deleted.
 
-    Work done since the loss may have overlapped with the work of the new holder, unless fencing tokens separate the
-    two.
+    The caller's work since the loss may have overlapped with the work of the new holder. Fencing tokens protect against
+    that (see geraft.structures.Token).
     """
 
 
 class AnswerLost(GeraftError):
-    """The write was applied once, but its answer is not available, for the reason in the message. Do not repeat it."""
+    """The write was applied once, but its answer is not available, for the reason in the message. Do not repeat the
+    write."""
 
 
 class AnswerForgotten(AnswerLost):
@@ -268,10 +271,10 @@ class RecoveryRefused(StartRefused):
 
 
 class ClassEdited(StartRefused):
-    """A replay of a replicated object's commands has produced something else than their first run did.
+    """A replay of a replicated object's commands has produced different results than their first run.
 
-    Their code was edited, or is not deterministic. The message names the first entry and method that differ, and the
-    remedies.
+    The code of the commands was edited, or is not deterministic. The message names the first entry and method that
+    differ, and the remedies.
     """
 
 

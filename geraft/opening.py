@@ -121,11 +121,10 @@ def open(
     killed, another process takes the node over. The data directory is created if necessary, and holds the Raft log and
     the snapshots. The log is compacted automatically, and a restarted node continues where it stopped.
 
-    app: the state machine, which also determines the result.
-      For a ReplicatedObject class, or a function that returns such an object, the result is the object. Its attribute
-      `node` is the OpenedNode, which is stopped at the end of a `with` block on the object. geraft.sql.Database and
-      every other AppHandle work the same way.
-      For a SimpleRaftApp, a RaftApp, or a callable that returns one, the result is the OpenedNode.
+    app: the state machine. If you pass a ReplicatedObject class, or a function that creates such an object, open()
+    returns a proxy of the object. The proxy's attribute `node` is the OpenedNode, and a `with` block on the proxy stops
+    the node at its end. geraft.sql.Database and every other AppHandle work the same way. If you pass a SimpleRaftApp, a
+    RaftApp, or a function that creates either, open() returns the OpenedNode itself.
     id: the name of the node, which never changes. The default is the id stored in the data directory, or else the id of
     the only member at an address of this machine.
     members: the first members of a new cluster, as addresses by id. Pass the same mapping on each of these members.
@@ -133,14 +132,14 @@ def open(
     listen, advertise, config, secret, tls, insecure: see RaftNode.
     any_port: if the node's port is in use, move to a free port instead of raising AddressInUse. This applies only to
     the sole member of a cluster, on a loopback address. Other processes find the node through the data directory alone.
-    role: the process role. The default runs the node unless another process does. "own" never attaches, and
-    raises StorageLocked if another process runs it. "attach" never runs the node. "spawn" starts a process for the node
-    instead of running it (docs/processes.md); that process must be able to import the app.
+    role: the process role. By default, this process runs the node unless another process already does. With "own", this
+    process must run the node, or else open() raises StorageLocked. With "attach", this process never runs the node.
+    With "spawn", the node runs in a separate process, which must be able to import `app` (docs/processes.md).
     backup: the URL or the settings of a continuous backup (docs/backups.md). Pass the same on all machines.
     timeout_seconds: the time limit for starting the node, or for finding the process that runs it.
 
-    Blocks until the node runs here or the process that runs it is found. Does not wait for a leader. Raises the errors
-    of RaftNode and RaftNode.start.
+    The call blocks until it has started the node, or has found the process that runs the node. It does not wait for a
+    leader. Raises the errors of RaftNode and RaftNode.start.
     """
     if not os.fspath(directory):
         raise ConfigError('directory is an empty string: pass a path, or "." for the current directory')

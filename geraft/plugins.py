@@ -1,7 +1,7 @@
-"""Plugins: extensions from other packages, found by the entry point groups in KINDS (docs/plugins.md).
+"""Plugins: extensions from other packages, found through entry points (docs/plugins.md).
 
-An exception of a plugin is logged, and affects neither nodes nor the command line nor other plugins. Plugins that
-GERAFT_PLUGINS_OFF or switch_off name are not imported.
+An exception of a plugin is logged, and affects neither nodes nor the command line nor other plugins. A plugin is not
+imported if it is listed in GERAFT_PLUGINS_OFF, or passed to switch_off().
 
 A plugin should use only documented names of geraft. For a signal that older releases lack, write `getattr(signals,
 "snapshot_created", None)`. A receiver may call node.apply, but that delays its next signals until a majority has

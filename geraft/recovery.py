@@ -1,6 +1,6 @@
 """Disaster recovery: make a new cluster from the log store of one node, after the majority is lost for good.
 
-Loses every acknowledged write that this log store lacks.
+A recovery loses every acknowledged write that the chosen log store lacks.
 """
 
 from __future__ import annotations
@@ -62,8 +62,9 @@ def _holding(state: StoredState) -> Holding:
 def verify(storage: RaftStorage) -> list[str]:
     """Read the snapshot, the database pages and the entries that the node needs at its start, without changing them.
 
-    Return warnings: about each damaged snapshot that the node can do without, or that the snapshots are not beside the
-    log and were therefore not read. Raises the errors of inspect(), and RecoveryRefused if the state can't be read.
+    Returns a list of warnings. There is a warning for each damaged snapshot that the node does not need. There is also
+    a warning if the snapshots were not checked, because they are not stored beside the log. Raises the errors of
+    inspect(), and RecoveryRefused if the state can't be read.
     """
     state = storage.open()
     try:
@@ -112,7 +113,7 @@ def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None, ac
     accept_damage: True omits verify(), so that the readable part of a damaged state can be saved.
 
     One atomic, durable write sets a new cluster id and appends a configuration entry. That entry's term is the term of
-    the last entry plus one. From then on the members of the old cluster are foreign and can't rejoin with their log
+    the last entry plus one. From then on the members of the old cluster can't join the new cluster with their old log
     stores. Votes and later terms of the old cluster are dropped, and all sessions for exactly-once writes expire.
     Entries with terms too high for any real cluster get lower terms.
 

@@ -60,8 +60,9 @@ def _unknown(request: bytes, is_command: bool) -> None:
 class AccessRule(NamedTuple):
     """Rule for one client.
 
-    client: its name, or "*" for all clients without a rule of their own.
-    read, write: prefixes of the keys that it may read, or read and write. "" stands for all keys.
+    client: the client's name, or "*" for all clients without a rule of their own.
+    read, write: the key prefixes that the client may only read, and those that it may also write. "" stands for all
+    keys.
     """
 
     client: str

@@ -59,16 +59,16 @@ def make_raft_service(
     server: a gRPC server that was created with raft_server_options() and is not started yet. You start and stop it.
     address: the "host:port" at which other nodes reach the server.
     tls: the node's credentials. The server must then listen with raft_server_credentials(tls). With a secret, pass
-        SecretTls(secret, member=id) both here and there.
+    SecretTls(secret, member=id) to both functions.
 
-    The other arguments are those of RaftNode. With join, start the server before the node, because the leader must be
+    The other arguments are those of RaftNode. With `join`, start the server before the node, because the leader must be
     able to connect to it. Stop the node before the server, so that it can transfer leadership. While the node is not
     running, the server answers calls to it with NodeStopped.
 
     Logs a warning if the server has too few threads or rejects large messages, as far as that can be detected.
 
-    Each member occupies two threads of the server. Each stream of a caller and each Watch of the health service
-    occupies one. The warning is logged for an executor with fewer than 24 threads.
+    Each member occupies two threads of the gRPC server. Each client stream, and each `Watch` call of the health
+    service, occupies one thread. A warning is logged if the server's executor has fewer than 24 threads.
 
     The node serves grpc.health.v1.Health unless you call add_HealthServicer_to_server. For reflection, include
     "geraft.Raft" in the names that you pass to enable_server_reflection. To start again after a stop, create a new
@@ -137,9 +137,9 @@ def grpc_executor(workers_max: int = RPCS_MAX) -> futures.Executor:
 def run_in_grpc(run: Callable[..., T], *args: Any, timeout_seconds: float = 30.0) -> T:
     """Call the function where gRPC can be used: directly, or in a patched process on geraft's own hub.
 
-    In a patched process gRPC belongs to one hub, so create, start and stop servers and channels through this function.
-    Blocks until the function returns, and passes on its result or exception. Also raises GrpcHubTaken, and GeraftError
-    after timeout_seconds.
+    In a process patched by gevent, gRPC works on only one hub (event loop). So create, start and stop servers and
+    channels through this function. Blocks until the function returns, and passes on its result or exception. Also
+    raises GrpcHubTaken, and GeraftError after timeout_seconds.
     """
     if not _patched():
         prepare_grpc()
@@ -154,10 +154,10 @@ def run_in_grpc(run: Callable[..., T], *args: Any, timeout_seconds: float = 30.0
 def run_in_host(run: Callable[..., T], *args: Any) -> T:
     """Call the function on the hub of your application. Use this in the methods of your own gRPC services.
 
-    In a patched process those methods run on geraft's own hub, in another thread than the application. gevent's locks,
-    including those of logging, lose wake-ups between two hubs. So use this function to log, and to take any lock that
-    is shared with the application. Blocks until the function returns, and passes on its result or exception. In an
-    unpatched process it just calls the function.
+    In a process patched by gevent, the methods of gRPC services run on geraft's own hub (event loop), in another thread
+    than the application. A gevent lock that two hubs share may never wake a waiting greenlet. That includes the locks
+    of `logging`. So use this function to log, and to take any lock that is shared with the application. Blocks until
+    the function returns, and passes on its result or exception. In an unpatched process it just calls the function.
     """
     result: T = run_in_user_hub(run, *args)
     return result

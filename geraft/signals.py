@@ -17,8 +17,9 @@ OpenedNode as the sender, wherever the node runs. In an attached process the sen
 receiver that blocks delays the others. If a majority answers the leader again after leader_lost, leader_confirmed
 follows.
 
-A receiver that connects late gets the last role_changed, leader_changed and configuration_changed, and leader_confirmed
-while it holds. A receiver must be a plain function: connect() refuses an `async def` with a RuntimeWarning.
+A receiver that connects late gets the last role_changed, leader_changed and configuration_changed, and also
+leader_confirmed if the node is still the confirmed leader. A receiver must be a plain function: connect() refuses an
+`async def` with a RuntimeWarning.
 """
 
 from __future__ import annotations

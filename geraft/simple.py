@@ -48,7 +48,8 @@ log = Logger(__name__)
 
 
 class SimpleRaftApp(ABC):
-    """State machine whose whole state fits into bytes. The rules of RaftApp for threads and determinism apply."""
+    """State machine that saves its whole state as one `bytes` value. The rules of RaftApp for threads and determinism
+    apply."""
 
     reads_in_callers: bool = True
     """See RaftApp.reads_in_callers."""
@@ -78,7 +79,8 @@ class SimpleRaftApp(ABC):
         with later writes. The function returns the snapshot as a whole or in pieces. Producing one piece should not
         hold the interpreter lock for long.
 
-        The default makes the whole snapshot at once while writes wait. Override it if your state is large.
+        The default implementation makes the whole snapshot at once while writes wait. Override this method if your
+        state is large.
         """
         snapshot = self.snapshot()
         return lambda: snapshot
@@ -107,8 +109,8 @@ class SimpleRaftApp(ABC):
         """Make a new snapshot from old_snapshot and the commands after it. Called in the background.
 
         By default the commands are replayed in a new instance of the class, created without arguments. Each command
-        gets entry index 0, and those that process_write refuses are skipped. Override it if your class needs arguments,
-        or if process_write uses the index.
+        gets entry index 0, and refused commands are skipped. Override this method if your class needs arguments, or if
+        process_write uses the index.
         """
         try:
             fresh = type(self)()

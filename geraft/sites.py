@@ -1,6 +1,6 @@
 """The settings of a web site, shared by the plugins for frameworks (docs/configuration.md).
 
-SiteSettings converts and checks the values that a framework provides. Site opens the node that they describe.
+SiteSettings converts and checks the values that a framework provides. `Site` opens the node that the settings describe.
 """
 
 from __future__ import annotations
@@ -91,8 +91,8 @@ class Site:
     error messages.
 
     Without `id`, the node uses the id stored in its directory, or else the id of the member at an address of this
-    machine. If there is neither, the name of the directory becomes the id. With a secret, that name is used only if the
-    member with this id has an address of this machine.
+    machine. If there is neither, the name of the directory becomes the id. If the site has a secret, the directory's
+    name must also be the id of a member at an address of this machine.
     """
 
     directory: str
@@ -175,13 +175,13 @@ class Site:
         return f"the node of {self.directory} is named {id!r}, which never changes, and {setting} lacks it: {advice}"
 
     def first_members(self, id: str) -> dict[str, str] | None:
-        """Return the list of members for the node of this id; None if it joins a cluster."""
+        """Return the member list with which the node `id` starts; None if the node joins a cluster."""
         if self.is_alone:
             return {id: self.listen or LONE_ADDRESS}
         return dict(self.members) if self.members else None
 
     def credentials(self, id: str) -> Tls | None:
-        """Return the credentials of the node of this id, also from the environment. Raises ConfigError."""
+        """Return the credentials of the node `id`, from the settings or the environment. Raises ConfigError."""
         from geraft.security.secret import credentials_from
 
         try:
@@ -314,7 +314,8 @@ class SiteSettings(NamedTuple):
     def risk_of_deploys(self, code_directories: Iterable[str | os.PathLike[str]]) -> str:
         """Return a warning if the node's directory lies within the site's project; else "".
 
-        code_directories: directories of the site's code. A package stands for the directory from which it is imported.
+        code_directories: directories of the site's code. For a Python package, the directory that contains its
+        top-level package counts as the project.
         """
         directory = Path(self.directory).resolve()
         for given in code_directories:

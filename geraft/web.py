@@ -46,9 +46,9 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 RETRY_SECONDS = 1
-"""Retry-After for temporary errors. An election takes less time."""
+"""Value of the HTTP header Retry-After for temporary errors. An election takes less time."""
 REPAIR_SECONDS = 30
-"""Retry-After for errors that need a repair first."""
+"""Value of the HTTP header Retry-After for errors that an operator has to repair."""
 
 
 class Answer(NamedTuple):
@@ -70,7 +70,7 @@ class Answer(NamedTuple):
         return self.sentence
 
     def body(self, accept: str = "") -> tuple[str, str]:
-        """Return content type and text: an HTML error page for browsers, else a problem in JSON (RFC 9457).
+        """Return content type and text: an HTML error page for browsers, or else JSON problem details (RFC 9457).
 
         accept: the Accept header of the request.
         """
@@ -153,10 +153,10 @@ def readiness(
 ) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status (200 or 503) and the JSON body of a readiness check for a load balancer.
 
-    The check makes an up-to-date read in the same way as the site's web pages, which includes the files of the
-    databases. The process is ready if that read succeeds. Its node must also be able to vote if it should be a voter
-    (docs/admin.md), and all health checks of plugins must pass. Blocks for some seconds at most. The body has no file
-    paths and addresses, because anyone may read it.
+    The check reads current data in the same way as a view does, also from the files of the databases. The process is
+    ready if that read succeeds. Its node must also be able to vote if it should be a voter (docs/admin.md), and all
+    health checks of plugins must pass. Blocks for some seconds at most. The body has no file paths and addresses,
+    because anyone may read it.
 
     node: the node, or a function that opens it. If that function raises, the node counts as not ready.
     log: a function like Logger.warning, which is called with the full reason if the node is not ready.
@@ -344,7 +344,7 @@ class Visit:
         self._node = node
 
     def settle(self, node: Any, timeout_seconds: float) -> int:
-        """Return the index up to which the visitor's reads must see all entries."""
+        """Return the log index that a node must have applied before it answers this visitor's reads."""
         if self.unsettled:
             self.index = node.read_index(timeout_seconds)
             self.unsettled = False

@@ -34,7 +34,7 @@ from geraft.words import in_words
 log = Logger(__name__)
 
 SIGNATURE = "Geraft-Signature"
-"""Name of the header with time and signature: t=SECONDS,v1=HEX."""
+"""Name of the HTTP header that holds the time and the signature, in the form `t=SECONDS,v1=HEX`."""
 BODY_BYTES_MAX = 1024 * 1024
 """Maximum size of one request body. A request with a single command may exceed it."""
 RETRY_SECONDS = 0.5
@@ -57,8 +57,8 @@ class Webhook:
 
     Create a Webhook on every node and in every process. Only the process that runs the leader sends requests. The
     webhook's position in the log is part of the replicated state, so the next leader continues there, and may repeat
-    the last requests. Any answer with status 2xx accepts a request. Otherwise the request is repeated with pauses that
-    grow from half a second to a minute, and later commands wait.
+    the last requests. A response with HTTP status 2xx confirms the delivery. Otherwise the request is retried with
+    pauses that grow from half a second to a minute, and later commands wait.
 
     url: the http or https URL to post to.
     secret: the key with which each request is signed. The receiver verifies the signature with is_genuine().
@@ -67,8 +67,8 @@ class Webhook:
     new_after: the log index after which a new webhook begins. By default it begins with the next command.
     context: the SSL context for https. The default trusts the certificate authorities of the system.
 
-    An item of a request has "text" if the command can be described, "result_base64" if the app's reply is known, and
-    "error" if the app refused the command.
+    In the JSON body, the item for a command has the key "text" if the command can be described, "result_base64" if the
+    app's reply is known, and "error" if the app refused the command.
     """
 
     def __init__(

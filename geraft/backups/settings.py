@@ -22,7 +22,8 @@ class ContinuousBackup:
     """The settings of a continuous backup, for geraft.open. Raises ConfigError.
 
     url: any URL of fsspec, such as s3://bucket/site, or the absolute path of a directory.
-    key_file: a file with keys of 64 hexadecimal digits, of which the first encrypts; "" for no encryption.
+    key_file: a file with encryption keys of 64 hexadecimal digits each; "" for no encryption. The first key encrypts
+    new data.
     keep_days: how many days into the past a restore can go.
     segment_seconds: the time between two uploads of new writes, at most 30.
     """
@@ -47,7 +48,10 @@ class ContinuousBackup:
         object.__setattr__(self, "key_file", self.key_file and os.path.abspath(self.key_file))
 
     def check(self) -> None:
-        """Raise ConfigError if a package is missing, or the key is invalid. Does not import the URL's package."""
+        """Raise ConfigError if the key is invalid, or if a required package is not installed.
+
+        The package for the URL's protocol, such as s3fs, is not imported.
+        """
         protocol = self.url.partition("://")[0].rpartition("::")[2] if "://" in self.url else "file"
         s3_advice = "install geraft with its extra s3" if protocol in ("s3", "s3a") else ""
         if find_spec("fsspec") is None:

@@ -23,16 +23,16 @@ class MembershipMethods(ABC):
     """Checks the arguments of each change and passes it to `_change`."""
 
     def add_server(self, id: str, address: str, *, learner: bool = False, timeout_seconds: float = 30.0) -> None:
-        """Add a server to the cluster. Blocks until it is a voter, or a learner if `learner` is True (dissertation
+        """Add a node to the cluster. Blocks until it is a voter, or a learner if `learner` is True (dissertation
         4.2.1).
 
-        The server must run at the address, "host:port", and have been started with join. It becomes a learner first,
-        and a voter when it has caught up. Adding an existing member again is not an error: a learner becomes a voter,
-        but a voter does not become a learner.
+        The node must run at the address, "host:port", and have been started with the argument `join`. It becomes a
+        learner first, and a voter when it has caught up. Adding an existing member again is not an error: a learner
+        becomes a voter, but a voter does not become a learner.
 
-        Raises MembershipRefused, MembershipPending, CatchUpFailed (which names the address; the members are unchanged),
-        NoLeader, and OutcomeUnknown if the leader changed meanwhile: check cluster_info() and repeat the call. A Client
-        also raises Unreachable.
+        Raises MembershipRefused, MembershipPending, NoLeader and CatchUpFailed. After CatchUpFailed, which names the
+        address, the members are unchanged. Raises OutcomeUnknown if the leader changed during the call: check
+        cluster_info(), and repeat the call. A Client also raises Unreachable.
         """
         self._change(
             AddServer(id=check_id(id), address=checked_member_address(address), learner=learner), timeout_seconds
@@ -42,7 +42,7 @@ class MembershipMethods(ABC):
         """Remove a member. Blocks until the change is committed.
 
         A removed leader transfers leadership at once. The data of the member may be deleted afterwards; to add it
-        again, start it with an empty log store and join.
+        again, start it with an empty log store and the argument `join`.
 
         Raises the errors of add_server. MembershipRefused is raised for the last voter, and if the remaining voters
         would have no majority.
@@ -75,8 +75,8 @@ class MembershipMethods(ABC):
         voters, learners: the new members, each as a mapping from id to address. For existing members a list of ids is
         enough.
 
-        New members first catch up as learners. Then all voters change in one step, through a joint configuration that
-        needs both majorities (dissertation 4.3). Raises the errors of add_server.
+        New members first catch up as learners. Then all voters change in one step, which needs a majority of the old
+        voters and a majority of the new voters (Raft dissertation 4.3). Raises the errors of add_server.
         """
         change = ReplaceMembers(voters=named_members(voters), learners=named_members(learners))
         if not change.voters:

@@ -85,8 +85,8 @@ class Consistency(IntEnum):
     """Like STALE, but waits until the node has applied the entry at min_index. A STALE read with a min_index becomes
     REACHED."""
     LEADER = 4
-    """Like LINEARIZABLE, but only the leader answers. geraft uses it for its own reads, because it requests neither a
-    read lease nor an exclusive lease, which would prolong a failover."""
+    """Like LINEARIZABLE, but only the leader answers. Such a read requests no read lease or exclusive lease, so it
+    never delays an election. geraft uses this level for its own reads."""
 
 
 LOCAL_CONSISTENCIES = frozenset({Consistency.STALE, Consistency.REACHED})

@@ -53,29 +53,29 @@ class Client(ClusterMethods, RightsCalls):
         with Client("127.0.0.1:7001,127.0.0.1:7002") as client:
             client.apply(b"deposit 10")
 
-    seeds: addresses "host:port" of some servers, as a list or in one string with commas; the client learns the others.
+    seeds: addresses "host:port" of some nodes, as a list or in one string with commas; the client learns the others.
     For addresses that change, pass a function that returns them; it is called again whenever no leader is known. The
     constructor sends nothing.
 
-    A client stays with the first cluster that it reaches, even after that cluster was restored or recovered. It sends
-    no call to a server of another cluster, and raises WrongCluster if only such servers answer.
+    A client stays with the first cluster that it reaches, and follows that cluster through a restore or a recovery. It
+    sends no call to a node of another cluster, and raises WrongCluster if only such nodes answer.
 
     A client is safe in any number of threads and greenlets, which share one stream. In a forked child it works too,
     with its own connections and its own session.
 
     Each call blocks only its caller. A read or write blocks for at most timeout_seconds (default: that of the client).
-    Within that time the client retries reads, and writes that certainly did not happen. A write that may have happened
-    is not retried, and raises OutcomeUnknown.
+    Within that time the client retries failed reads. It retries a failed write only if the write certainly did not
+    happen. A write that may have happened is not retried, and raises OutcomeUnknown.
 
     exactly_once: also retry writes that may have happened, but apply each of them only once. The client opens a session
     in the replicated state at its first write, and numbers its writes (Raft dissertation 6.3). Off by default, because
     the number of sessions is limited, and many writes are idempotent: see docs/client.md.
 
     group: the group to use, if the server processes host several groups. Servers without this group are skipped; if no
-    server has it, calls raise UnknownGroup at their time limit.
+    node has it, calls raise UnknownGroup at their time limit.
 
-    read_from: the server that reads are sent to: "leader", or "any" for all members in turn. A server that is not the
-    leader first gets the read index from the leader, except for stale reads.
+    read_from: the node that reads are sent to: "leader", or "any" for all members in turn. A node that is not the
+    leader first checks with the leader that its copy is current, except for stale reads.
 
     secret: the secret of the cluster, which allows every call. By default the variable GERAFT_SECRET, unless tls is
     given; "" for none.
@@ -83,11 +83,12 @@ class Client(ClusterMethods, RightsCalls):
     tls: the client's certificate and the authorities of the cluster, as a Tls or the directory of the files. A call
     that the client's access role does not allow raises AccessDenied.
 
-    Retries: attempts are repeated after pauses of 20 to 250 ms. A call that is safe to repeat goes to another server if
+    Retries: attempts are repeated after pauses of 20 to 250 ms. A call that is safe to repeat goes to another node if
     there is no answer within 2 s, then 4 s, and so on. If the client can't reach the leader for 3 s, its calls go
-    through another member. The client never drops a seed, so it finds the cluster even after all members have moved.
+    through another member. The client always keeps the addresses in `seeds`, so that it can find the cluster through
+    them after all members have moved.
 
-    Choice of the cluster: if the seeds of a new client belong to several clusters, the first answer decides. A server
+    Choice of the cluster: if the seeds of a new client belong to several clusters, the first answer decides. A node
     whose directory is still empty does not count. The client moves permanently to a restored or recovered copy of its
     cluster once the copy has a leader and no member of the former cluster answers. After a second restore of the same
     backup to the same addresses, create a new client.
@@ -211,8 +212,8 @@ class Client(ClusterMethods, RightsCalls):
         """Return a client that makes calls on behalf of another client. This is meant for servers that forward their
         clients' requests.
 
-        The result shares the connections of this client, so it need not be closed. It has no session, so it does not
-        repeat writes that may have happened.
+        The returned client shares the connections of this client, so it need not be closed. It has no session, so it
+        does not repeat writes that may have happened.
 
         who: a description of the other client, for the audit log.
         client: the name of the other client in the access rules, which then restrict writes, reads and feeds.
@@ -249,22 +250,22 @@ class Client(ClusterMethods, RightsCalls):
 
             stub = BankStub(client.channel())
 
-        Each call goes to the server that leads when it starts, and stays there. The service has to be available on the
+        Each call goes to the node that leads when it starts, and stays there. The service has to be available on the
         node's port (make_raft_service). Without a leader, a call raises grpc.RpcError with UNAVAILABLE after at most a
-        second; with wait_for_ready=True it waits for one until its timeout. Closing the client or the channel ends
+        second; with wait_for_ready=True it waits for a leader until its timeout. Closing the client or the channel ends
         calls with CANCELLED.
 
-        Safe in any thread and greenlet, also in patched processes. See docs/services.md.
+        The channel is safe in any thread and greenlet, also in a process patched by gevent. See docs/services.md.
 
-        After a change of the leader, calls may go to the old leader for up to a second. Streams stay on the server
+        After a change of the leader, calls may go to the old leader for up to a second. Streams stay on the node
         where they began. If your method needs the leader and its node does not lead, return UNAVAILABLE: the next call
-        then looks for the leader again. A call to a silent server fails after 2 s. The limit is 40 s for requests over
+        then looks for the leader again. A call to a silent node fails after 2 s. The limit is 40 s for requests over
         32 KiB, and for request streams with one answer. Closing the channel does not close the client.
 
-        A call with one answer blocks only its greenlet. In a patched process a stream also blocks only its greenlet,
-        and request iterators and callbacks run in your hub. In an unpatched process, waiting for a stream blocks the
-        thread. grpc.intercept_channel works. grpc.channel_ready_future does not, because the channel has several
-        connections: use wait_for_ready=True.
+        A call with a single response blocks only its greenlet. In a process patched by gevent, a response stream also
+        blocks only its greenlet, and request iterators and callbacks run in your hub. In an unpatched process, waiting
+        for a stream blocks the thread. grpc.intercept_channel works. grpc.channel_ready_future does not, because the
+        channel has several connections: use wait_for_ready=True.
         """
         from geraft.client.channel import LeaderChannel  # imported here, as it loads gRPC
 
@@ -305,17 +306,17 @@ class Client(ClusterMethods, RightsCalls):
     # Status and administration
 
     def unreached(self, address: str, timeout_seconds: float | None = None) -> dict[str, str]:
-        """Make the server at the address try to connect to every other member. Returns the reason for each failed
+        """Make the node at the address try to connect to every other member. Returns the reason for each failed
         connection, as a dict by member id.
 
-        Raises Unreachable, and Rejected if the server's release does not support this check.
+        Raises Unreachable, and Rejected if the node's release does not support this check.
         """
         deadline = self._deadline(timeout_seconds)
         record = self._gateway.requests.ask(checked_address(address), "Reach", pb.ReachReq(), pb.ReachRep, deadline)
         return dict(record.silent)
 
     def take_snapshot(self, address: str = "", timeout_seconds: float = 60.0) -> int:
-        """Make a snapshot on the server at the address, by default on the leader. See RaftNode.take_snapshot.
+        """Make a snapshot on the node at the address, by default on the leader. See RaftNode.take_snapshot.
 
         Raises SnapshotFailed, Unreachable, and OutcomeUnknown if the snapshot may still be made.
 
@@ -324,7 +325,7 @@ class Client(ClusterMethods, RightsCalls):
         return self._take_snapshot(address, timeout_seconds)
 
     def backup(self, address: str = "", timeout_seconds: float = 600.0, *, only_leader: bool = False) -> Backup:
-        """Let the leader, or the server at the address, create a snapshot, and return it as the bytes of a backup
+        """Let the leader, or the node at the address, create a snapshot, and return it as the bytes of a backup
         file.
 
             with open("monday.geraft", "wb") as file:
@@ -335,7 +336,7 @@ class Client(ClusterMethods, RightsCalls):
 
         timeout_seconds: the time limit for the snapshot, and for the arrival of each piece. The whole transfer has no
             limit. Close `pieces` if you stop reading early.
-        only_leader: if True, raise NotLeader unless the server at the address is the leader.
+        only_leader: if True, raise NotLeader unless the node at the address is the leader.
 
         Raises SnapshotFailed, NoLeader and Unreachable.
         """
@@ -349,7 +350,7 @@ class Client(ClusterMethods, RightsCalls):
         return keep_connection(backup, self)
 
     def get_config(self, address: str, timeout_seconds: float | None = None) -> tuple[Setting, ...]:
-        """Return the present settings of the server at the address. Raises Unreachable."""
+        """Return the present settings of the node at the address. Raises Unreachable."""
         address = checked_address(address)
         deadline = self._deadline(timeout_seconds)
         return _settings(self._gateway.requests.ask(address, "GetConfig", pb.GetConfigReq(), pb.GetConfigRep, deadline))
@@ -357,7 +358,7 @@ class Client(ClusterMethods, RightsCalls):
     def tune_config(
         self, changes: Mapping[str, float], address: str, timeout_seconds: float | None = None
     ) -> tuple[Setting, ...]:
-        """Change settings of the server at the address, and return all its settings afterwards. Either all changes are
+        """Change settings of the node at the address, and return all its settings afterwards. Either all changes are
         made or none.
 
         Raises ConfigError, Unreachable, and OutcomeUnknown if the change may have been made; repeating it is safe.

@@ -84,17 +84,21 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def apply(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> bytes:
         """Append the command to the log of the cluster. Blocks until it is applied, and returns the app's reply.
 
-        A follower forwards the call once, to the leader that it knows. A caller in another process repeats a write that
-        certainly did not happen.
+        A follower forwards the call once, to the leader that it knows. A Client or an attached process also retries the
+        write, if the failed attempt certainly had no effect.
 
         wait_for_leader: what to do if there is no leader, or the leader's app is stuck at an entry. If True, wait until
-        the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once, with the reason; an exactly-once
-        write that was already sent is still repeated.
+        the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once, with the reason. An exactly-once
+        write that was already sent is retried in either case.
 
-        Raises NothingHappened errors (NoLeader, NotLeader, Unreachable, ProposalDropped, NodeStopped: retry freely),
-        CommandTooLarge, Refused with the message of the app, AnswerLost if the write was applied but its answer is not
-        available, and OutcomeUnknown if the write may have happened or may still happen. A Client with exactly_once
-        raises the errors of Session.apply.
+        The exception shows what became of the write:
+
+        - NoLeader, NotLeader, Unreachable, ProposalDropped or NodeStopped: nothing happened, so you can retry.
+        - CommandTooLarge or Refused: the command was rejected. `Refused` has the state machine's message.
+        - AnswerLost: the write was applied, but its answer is not available.
+        - OutcomeUnknown: the write may have happened, or may still happen.
+
+        A Client with exactly_once raises the errors of Session.apply.
         """
         reply: bytes = self._write(CallKind.APPLY, command, timeout_seconds, wait_for_leader)
         return reply
@@ -128,9 +132,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """Write many commands at once. A thousand commands take little longer than one.
 
         Returns for each command the app's reply, or the exception that apply() would have raised. The commands are not
-        a transaction. They are applied in this order, unless the leader changes meanwhile, some commands have to be
-        repeated, or a command exceeds 64 KiB. Blocks until all commands have an answer, at most for the timeout. Raises
-        NodeStopped if the node does not run, and CommandTooLarge and ConfigError before anything is written.
+        a transaction. They are normally applied in the given order. The order may differ if the leader changes, if
+        commands have to be retried, or if a command exceeds 64 KiB. Blocks until all commands have an answer, at most
+        for the timeout. Raises NodeStopped if the node does not run, and CommandTooLarge and ConfigError before
+        anything is written.
         """
         seconds, slot = self._seconds(timeout_seconds), self._slot()
         batches = split_into_batches(commands, slot.route.command_bytes_max)
@@ -160,19 +165,20 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     ) -> bytes:
         """Run the state machine's process_read, and return its answer.
 
-        consistency: one of three levels. "linearizable" (default) sees every write that was answered before the call; a
-        majority confirms the leader (Raft dissertation 6.4). "lease" guarantees the same as long as clocks drift by
-        less than Config.clock_drift_max. A node that gets such reads takes a read lease, and then answers them without
-        a message to another member. "stale" reads the state that the asked node has applied.
+        consistency: one of three levels. "linearizable" (default) sees every write that was acknowledged before the
+        call, because a majority first confirms that the leader still leads (Raft dissertation 6.4). "lease" guarantees
+        the same as long as clocks drift by less than Config.clock_drift_max. A node that gets `lease` reads obtains a
+        read lease, which lets it answer them for a short time without asking another member. "stale" reads the state
+        that the asked node has applied.
 
         min_index: make a stale read that waits until the asked node has applied the entry with this index. Pass the
-        index that commit returned, and the read sees that write on any node.
+        index that commit() returned, and the read sees that write on any node.
 
-        max_age_seconds: make a stale read that sees every write that was answered at least max_age_seconds ago. This
-        costs one request to the leader per max_age_seconds.
+        max_age_seconds: make a stale read that sees every write that was acknowledged at least max_age_seconds ago.
+        This costs one request to the leader per max_age_seconds.
 
-        address: the server that answers a stale read.
-        read_from: the server to send the read to: "leader", or "any" for all members in turn. See Client.
+        address: the node that answers a stale read.
+        read_from: the node to send the read to: "leader", or "any" for all members in turn. See Client.
         wait_for_leader: if False, fail at once if there is no leader. See apply().
 
         In the process that runs the node, process_read may run in the calling thread, where the timeout does not
@@ -224,18 +230,19 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         return self._slot().call(lambda route: route.read_everywhere(request, seconds))
 
     def read_index(self, timeout_seconds: float | None = None) -> int:
-        """Return an index that covers every write answered before this call (ReadIndex, Raft dissertation 6.4).
+        """Return a log index that covers every write acknowledged before this call (ReadIndex, Raft dissertation 6.4).
 
-        A read with this index as min_index sees all those writes, on any node. Has the cost and the errors of a
-        linearizable read.
+        Pass the result to read() as min_index to see all earlier writes on any node. This call has the cost and the
+        errors of a linearizable read.
         """
         seconds = self._seconds(timeout_seconds)
         seconds = wait_out_outage(self._slot(), seconds)
         return self._slot().call(lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, seconds))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None, *, address: str = "") -> int:
-        """Block until the asked node has applied the entry at index, as returned by commit; return its last applied
-        index.
+        """Block until the node has applied the log entry at `index`, and return the node's last applied index.
+
+        index: the result of commit().
 
         Raises NothingHappened errors, such as ReadTimeout.
         """
@@ -276,7 +283,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
         acts: also yield the actions of admins, each as an AdminAct.
 
-        The feed continues when another process takes the node over, and when a Client has to ask another server. A
+        The feed continues when another process takes the node over, and when a Client has to ask another node. A
         Client needs the access role "write". It asks the leader; with read_from="any" it asks another member as long as
         that member answers.
 
@@ -301,7 +308,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     ) -> None:
         """Delete the stored position of an unused feed, so that the log is no longer kept for it.
 
-        A feed that does not exist is no error. A consumer that still reads the feed gets FeedTaken. Raises
+        Dropping a feed that does not exist is not an error. A consumer that still reads the feed gets FeedTaken. Raises
         NothingHappened errors, and OutcomeUnknown.
 
         shared: True if the feed was opened with shared=True, so that it has one position for the whole cluster.
@@ -325,7 +332,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """Return the status of the asked node, and its view of the peers.
 
         A node in this process returns its own status without sending messages. If a Client is given an address, the
-        server there may belong to another cluster; the status shows its cluster.
+        node there may belong to another cluster; the status shows its cluster.
         """
         seconds = self._seconds(timeout_seconds)
         if address:
@@ -346,7 +353,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def cluster_info(self, timeout_seconds: float | None = None) -> ClusterInfo:
         """Return the leader and the members, as known to the node in this process.
 
-        A caller in another process asks the leader, or else the server with the latest term.
+        A Client or an attached process asks the leader. Without a leader, it uses the answer of the node with the
+        latest term.
         """
         seconds = self._seconds(timeout_seconds)
         return self._slot().call(lambda route: route.cluster_info(seconds))
@@ -393,25 +401,28 @@ def check_read_from(wanted: str) -> None:
 
 
 class Session:
-    """Writes of this process that are applied exactly once, however often they are sent (Raft dissertation 6.3).
+    """A session, which ensures that each write is applied exactly once, even if it is retried (Raft dissertation 6.3).
 
         with node.session() as session:
             session.apply(b"deposit 10")
 
-    Without a session, apply and commit raise OutcomeUnknown if the leader changes before the answer arrives. A session
-    repeats the write with the same number until its outcome is known or the timeout is over, also if another process
-    takes the node over meanwhile. Any number of threads and greenlets can share one session, for the life of the
-    process. A forked child opens one of its own. Each session counts towards Config.sessions_max.
+    Without a session, apply() and commit() raise OutcomeUnknown if the leader changes before the answer arrives. A
+    session numbers its writes, so that the cluster recognises duplicates. It retries each write until the outcome is
+    known or the timeout expires, even if another process takes the node over. Any number of threads and greenlets can
+    share one session, for the life of the process. A forked child opens one of its own. Each session counts towards
+    Config.sessions_max.
 
     The nodes store the answer of each write, in case the write is repeated. With each write the session confirms the
-    answers that it has received, and the nodes delete these answers. All other deletions depend on the log and never on
-    a clock. They follow the settings that the leader had when the session was opened.
+    answers that it has received, and the nodes delete these answers. Sessions and answers never expire by age, but only
+    when a limit is exceeded. The limits are the settings that the leader had when the session was opened.
 
-    If there are more than sessions_max sessions, the least recently used session expires. Sessions without a write
-    expire first, then sessions with one write, provided that their group has more than a quarter of all sessions. So a
-    client that opens sessions in a loop expires its own sessions. If the session table exceeds session_table_bytes_max,
-    the largest sessions lose their oldest answers, and then sessions with thousands of unconfirmed writes expire. If a
-    session has expired, a write that was never sent is repeated in a new session.
+    If there are more than sessions_max sessions, the least recently used session expires. Two kinds of sessions expire
+    before the others: first those without a write, then those with one write. Each kind is preferred only while it
+    makes up more than a quarter of all sessions. So a client that opens sessions in a loop expires its own sessions.
+
+    If the session table exceeds session_table_bytes_max, the largest sessions lose their oldest answers, and then
+    sessions with thousands of unconfirmed writes expire. If a session has expired, a write that was never sent is
+    repeated in a new session.
     """
 
     def __init__(self, node: ClusterMethods) -> None:

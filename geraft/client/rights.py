@@ -56,14 +56,17 @@ class RightsCalls(ABC):
         replicated, and survive a recovery and a restored backup. Calls that a rule forbids are logged once a minute for
         each client, without the key.
 
-        Raises ConfigError, NothingHappened errors, OutcomeUnknown, and Rejected if the servers do not authenticate
+        Raises ConfigError, NothingHappened errors, OutcomeUnknown, and Rejected if the nodes do not authenticate
         clients.
         """
         self._set_access(encode_rule(checked_rule(client, read, write)), timeout_seconds)
 
     def drop_access(self, client: str, timeout_seconds: float | None = None) -> None:
-        """Delete the rule of a client, so that the rule "*" or its access role applies. A missing rule is not an
-        error."""
+        """Delete the access rule of a client.
+
+        Afterwards the default rule "*" applies to the client, or only its access role if there is no default rule. A
+        missing rule is not an error.
+        """
         self._set_access(pb.AccessRule(client=checked_rule(client).client, dropped=True), timeout_seconds)
 
     def _set_access(self, rule: pb.AccessRule, timeout_seconds: float | None) -> None:

@@ -73,7 +73,7 @@ HASH_VERSION_BYTES = 4
 
 
 class StateHash(NamedTuple):
-    """Hash of a server's state after the entry at index. Equal states have equal hashes.
+    """Hash of a node's state after the entry at index. Equal states have equal hashes.
 
     full: true if the hash was computed from the whole state; false if it was updated incrementally with each change.
     """
@@ -83,7 +83,7 @@ class StateHash(NamedTuple):
     full: bool = False
 
     def contradicts(self, other: StateHash) -> bool:
-        """Return whether the two states differ for certain. Hashes of different methods are not comparable."""
+        """Return whether the two states differ for certain. Hashes computed in different ways are not comparable."""
         return self.hash != other.hash and self.hash[:HASH_VERSION_BYTES] == other.hash[:HASH_VERSION_BYTES]
 
 
@@ -106,7 +106,7 @@ def append_state_hash(hashes: tuple[StateHash, ...], made: StateHash) -> tuple[S
 
 
 class StateCheck(NamedTuple):
-    """Marks an entry after which every server computes a hash of its state.
+    """Marks an entry after which every node computes a hash of its state.
 
     full: whether the hash must be computed from the whole state.
     agreed: the hash that a majority reported at an earlier check; None if unknown.
@@ -143,12 +143,12 @@ No server has this id.
 
 
 class Ballot(NamedTuple):
-    """The current term, and the server that we voted for in it ("" for none, or VOTING_DISABLED).
+    """The current term, and the candidate that this node voted for in that term ("" for none, or VOTING_DISABLED).
 
     The ballot is durable before any reply that depends on it is sent.
 
-    silent_seconds: how long the server must neither vote nor campaign after a restart, even if its settings have
-    changed. This time is at least as long as any read lease or exclusive lease that the server has granted to a leader.
+    silent_seconds: how long the node must neither vote nor campaign after a restart, even if its settings have
+    changed. This time is at least as long as any read lease or exclusive lease that the node has granted to a leader.
     """
 
     term: int
@@ -182,7 +182,7 @@ class EntryBatch:
     configuration: the new configuration; set if and only if kind is CONFIGURATION.
     time: the log time of all entries of the batch.
     trace: the trace context of a write that is being traced, or empty. Raft ignores it.
-    check: the state check, in a NOOP batch at which all servers compare their states.
+    check: the state check, in a NOOP batch at which all nodes compare their states.
     encoded: the encoded batch. It is cached when first needed, so that the disk and all peers share it.
     size_bytes: the approximate size of the batch on the wire.
     """
@@ -209,7 +209,7 @@ class EntryBatch:
         return EntryId(self.term, self.last_index)
 
     def slice(self, first_index: int, last_index: int) -> EntryBatch:
-        """Return the part within [first_index, last_index], self if that is all of it.
+        """Return the entries from first_index to last_index, inclusive. For the whole range, return this batch.
 
         Both ends must lie in the batch.
         """

@@ -26,11 +26,11 @@ class PeerRefusal(IntEnum):
 
 
 class Member(NamedTuple):
-    """One server of a cluster.
+    """One node of a cluster.
 
-    id: the server's name, which never changes.
-    address: the "host:port" at which the other servers reach it.
-    store_id: the identity of the log store that holds its log and vote; "" until it is known. A server that uses this
+    id: the node's name, which never changes.
+    address: the "host:port" at which the other nodes reach it.
+    store_id: the identity of the log store that holds its log and vote; "" until it is known. A node that uses this
     id with another log store has lost its votes and entries, and is refused (Raft dissertation 3.8).
     """
 
@@ -41,11 +41,12 @@ class Member(NamedTuple):
 
 @dataclass(frozen=True)
 class Birth:
-    """Names a cluster from its founding, restore or recovery until the next of these (docs/hazards.md, rule 21).
+    """Identifies one generation of a cluster. A generation begins when the cluster is created, restored or recovered
+    (docs/hazards.md, rule 21).
 
     cluster_id: the cluster id at that time.
     identity: the random identity of the cluster, which a restore or a recovery keeps.
-    generation: 0 after the founding. A restore or a recovery raises it to the Unix time, and at least by one.
+    generation: 0 for a new cluster. A restore or a recovery raises it to the Unix time, and at least by one.
     """
 
     cluster_id: str
@@ -68,7 +69,7 @@ class Configuration:
     prevents another copy of such a log store from being mistaken for an intended learner. It is empty without a birth.
     has_read_leases: whether leaders may grant read leases (read_leases.py). It is false below feature level 5.
 
-    Configurations with the same members are equal, whatever these last three fields are.
+    Comparisons of configurations ignore `birth`, lossy_stores and has_read_leases.
     """
 
     voters: tuple[Member, ...]
@@ -79,18 +80,18 @@ class Configuration:
     has_read_leases: bool = field(default=False, compare=False, repr=False)
 
     def birth_in(self, cluster_id: str) -> Birth | None:
-        """Return the birth, unless it belongs to the part of the log from before a recovery."""
+        """Return the field `birth`; None if it describes the cluster before a recovery."""
         birth = self.birth
         return birth if birth is not None and birth.cluster_id == cluster_id else None
 
     @cached_property
     def members(self) -> dict[str, Member]:
-        """All servers that receive the log, by id."""
+        """All nodes that receive the log, by id."""
         return {member.id: member for group in (self.outgoing, self.learners, self.voters) for member in group}
 
     @cached_property
     def voter_ids(self) -> frozenset[str]:
-        """All servers whose votes are requested."""
+        """All nodes whose votes are requested."""
         return frozenset(member.id for group in (self.outgoing, self.voters) for member in group)
 
     @cached_property
@@ -206,7 +207,7 @@ class AddServer:
 class RemoveServer:
     """Remove a member.
 
-    replaced_by: the store id of an empty server that is to take over the member's id. If the member already has that
+    replaced_by: the store id of an empty node that is to take over the member's id. If the member already has that
     store id, it is not removed.
     """
 

@@ -11,7 +11,7 @@ from geraft.core.membership import Configuration
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The record of a snapshot of the app's state after last_entry, with all that a server needs to continue from
+    """The record of a snapshot of the app's state after last_entry, with all that a node needs to continue from
     there.
 
     configuration: the configuration in force at last_entry.

@@ -103,7 +103,8 @@ class Connection(SqliteConnection):
     - The callback of set_trace_callback() does not receive the statements that triggers run.
     - The source of backup() must have no uncommitted changes.
     - A backup to a connection of this class runs in one step.
-    - A sqlite3.Connection may be the target of a backup. For the other direction, import the file.
+    - A sqlite3.Connection may be the target of a backup. To copy a plain SQLite database into the cluster, use
+      geraft.db.import_file().
     - interrupt() has no effect on a statement that waits for the write lease.
     - A signal handler can't use a connection that is running a statement, but may read through another connection.
     """
@@ -171,7 +172,8 @@ class Connection(SqliteConnection):
 
     @property
     def needs_rollback(self) -> bool:
-        """Whether the transaction has failed, so that each statement raises until a rollback. Sends no message."""
+        """Whether the transaction has failed, so that each statement raises an error until a rollback. Reading this
+        property does not contact the cluster."""
         return self._state in (ABORTED, FAILED)
 
     def close(self) -> None:

@@ -24,10 +24,10 @@ class Unavailable(ClusterError, NothingHappened):
 
 
 class Locked(ClusterError, NothingHappened):
-    """The statement did not get the write lease, and did not run.
+    """The statement did not run, because it did not get the write lease (its turn to write).
 
-    is_outdated: True if the transaction has read a version that is no longer the newest, so that it has to begin again.
-    False if other writers held the write lease until the timeout.
+    is_outdated: True if the transaction has read a version of the database that is no longer the newest, so that it has
+    to begin again. False if other writers held the write lease until the timeout.
     """
 
     sqlite_errorcode = sqlite3.SQLITE_BUSY

@@ -60,22 +60,27 @@ def import_file(
 
     store, name, timeout: the same as for connect().
     replace: allow the import to overwrite a database that already has tables.
-    rewrite_decimals: correct the values in decimal and numeric columns that an older SQLite has rounded to another
-    float than geraft's SQLite does. Queries do not find such values. Without this option they cause a UserWarning.
+    rewrite_decimals: an older SQLite may have rounded a decimal number to a different float than geraft's SQLite does,
+    so that queries do not find the value. Pass True to correct such values in decimal and numeric columns. Otherwise
+    they cause a UserWarning.
     on_progress: a callback that receives the stages "reading", "checking", "converting" (only if the database page size
     is not 4096), "preparing" and "sending".
 
     The file is not changed, and other processes may use it meanwhile. It is first copied to the temporary directory,
     and checked there. Indexes on expressions are rebuilt in the copy if geraft's SQLite computes other values for them.
 
-    Before anything is written, raises OSError if the file is missing, sqlite3.DatabaseError if the file is damaged or
-    not a database or if rewritten decimals would violate a unique constraint, and Refused if the target database has
-    tables. Before the file is copied, raises geraft.db.Full if this machine or a majority of the voters has too little
-    disk space. Also raises the errors of a commit.
+    Besides the errors of a commit, the function raises these errors before it writes anything:
 
-    If the schema uses functions or collations that your program defines, the check for damage is weaker, and your
-    program must itself convert a database page size other than 4096. A conversion needs space for a second copy in the
-    temporary directory, and the space of the nodes is checked only after it.
+    - OSError if the file is missing.
+    - sqlite3.DatabaseError if the file is damaged or is not a database, or if rewritten decimals would violate a unique
+      constraint.
+    - `Refused` if the target database has tables and `replace` is false.
+    - geraft.db.Full if this machine or a majority of the voters has too little disk space. This check precedes the
+      copying of the file.
+
+    If the schema uses functions or collations that your program defines, the check for damage is weaker. Such a file
+    must already have a database page size of 4096, because geraft can't convert it. Converting other files needs space
+    for a second copy in the temporary directory. The free space of the nodes is then checked after the conversion.
 
     Memory use does not grow with the file. The database pages are buffered in the node's directory until the commit.
     Every node then stores them in its log and its page store, and in a small cluster also in its snapshots.

@@ -43,7 +43,7 @@ def migration_lock(connection: Any, timeout: float = 3600.0) -> Iterator[None]:
 
     connection: a connection of geraft.db or SQLAlchemy that has no open write transaction. For a connection to any
     other database, the block does nothing.
-    timeout: how many seconds to wait for the migrations of other processes. Locked is raised afterwards.
+    timeout: how many seconds to wait for the migrations of other processes. After that time, the call raises Locked.
     The wait for a majority of the members ends after five minutes at the latest, with Unavailable.
 
     If another process takes the lock over, each commit of this process to the database raises TransactionAborted until

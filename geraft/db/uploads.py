@@ -3,11 +3,12 @@
 The database has two tables:
 
 - `files` has one row for each random id. A row without a name is called loose: its upload has not finished, or its file
-  was deleted or replaced. The time of a loose row is that of its last chunk, or 0 if it had a name.
+was deleted or replaced. The timestamp of a loose row is the time of its last chunk, or 0 for a deleted or replaced
+file.
 - `chunks` has the content, by id and position of the first byte. A chunk never changes, and an id is never used again.
 
-One transaction gives a row its name, and only the chunks of loose rows are removed. So a cleanup never damages a
-published file, even if the outcome of the publishing commit is unknown to its caller.
+A single transaction publishes a file by giving its row a name. Cleanups remove only the chunks of rows without a name.
+So a cleanup never damages a published file, even if the outcome of the publishing commit is unknown to its caller.
 """
 
 import io
@@ -42,7 +43,7 @@ Rename = abc.Callable[[str], str] | None
 
 
 def clean_name(name: str, error: type[Exception] = ValueError, *, is_file: bool = False) -> str:
-    """Return the normal form of a relative path. Raises `error` for any other name.
+    """Normalise a relative path. Raises `error` if the name is not a valid relative path.
 
     is_file: whether to reject the root directory too, whose normal form is ".".
     """
@@ -87,7 +88,8 @@ class Uploads:
         return sorted({name.split("/")[0] for name in below if "/" in name}), [one for one in below if "/" not in one]
 
     def check_size(self, size: int) -> None:
-        """Raise CommandTooLarge if a file of this size exceeds the limit. The plugins answer that error with a 413."""
+        """Raise CommandTooLarge if a file of this size exceeds the limit. The plugins answer that error with HTTP
+        status 413."""
         if size > self._bytes_max:
             raise errors.CommandTooLarge(f"the file was not stored: it is larger than bytes_max, {self._bytes_max}")
 
@@ -96,13 +98,15 @@ class Uploads:
     ) -> str:
         """Store a file, and return its name. The file appears whole or not at all, also after CommitUnknown.
 
-        parts: the content, best in pieces of CHUNK_BYTES. It is never read while the write lease is held.
+        parts: the content, best in pieces of CHUNK_BYTES. The iterable is read between transactions, so a slow source
+        does not block other writers.
         overwrite: whether to replace a file of this name.
-        rename: a function that returns another name for one that is taken. Without it, FileExistsError is raised.
+        rename: a function that returns another name if the given name is taken. Without this function, FileExistsError
+        is raised.
         mtime: the time of the file in seconds since the epoch; by default the present time.
 
-        A new name must be one that a file system can hold beside the others. A path component of more than 255 bytes
-        raises ValueError. A name below a file raises FileExistsError, and so does overwriting a directory.
+        Names follow the rules of a file system. A path component of more than 255 bytes raises ValueError. Saving "a/b"
+        raises FileExistsError if "a" is a file, and so does overwriting a directory.
 
         Raises CommandTooLarge, and TransactionAborted if the upload has paused for so long that it was removed.
         """
@@ -227,7 +231,7 @@ class Upload(io.RawIOBase):
         self.id, self.size, self.modified = rows[0]
 
     def headers(self) -> dict[str, str]:
-        """Return the HTTP headers with which a browser displays or downloads the file, and runs no script of it."""
+        """Return HTTP headers that let a browser display or download the file, without running scripts in the file."""
         kind, encoding = mimetypes.guess_type(f"/{self.path}")  # without the slash, "data:..." would count as a URL
         if encoding or not kind or not _DISPLAYED_TYPES.fullmatch(kind):
             kind = "application/octet-stream"  # browsers download it, and refuse it as a script

@@ -137,15 +137,18 @@ class Feed(Iterator[FeedItem | Compacted]):
     def acknowledge(self, timeout_seconds: float = CALL_SECONDS) -> None:
         """Confirm all items returned so far, and block until the position is committed.
 
-        Raises FeedTaken, a subclass of NothingHappened, or OutcomeUnknown. After an error the last items may be
-        delivered again.
+        Raises FeedTaken, OutcomeUnknown and NothingHappened errors. After an error the last items may be delivered
+        again.
         """
         self._mark_given_done()
         if self._reader and self._has_unsaved_position:
             self._save(call_limit(timeout_seconds))
 
     def close(self) -> None:
-        """End the feed, also for a thread that waits in it, and write the position. Blocks for at most a second."""
+        """End the iteration, and store the feed's position. Blocks for at most a second.
+
+        A thread that is waiting for the next item stops waiting.
+        """
         if self._closed:
             return
         self._closed = True

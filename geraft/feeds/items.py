@@ -34,7 +34,7 @@ class FeedItem(NamedTuple):
 class AdminAct(FeedItem):
     """An administrative operation: a change of members, settings or access rules, or a backup.
 
-    The app does not get it. Its command is an encoded AdminAct of proto/geraft.proto.
+    The state machine does not receive this operation. The field `command` is an encoded AdminAct of proto/geraft.proto.
     """
 
     __slots__ = ()

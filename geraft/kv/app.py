@@ -77,8 +77,8 @@ class KeyValueApp(SimpleRaftApp, OffersExtras):
     """The state machine of the key-value store. Keys are text, values bytes; geraft.kv.commands encodes commands and
     queries.
 
-    An invalid command gets a reply with `refused` set. It never raises, because a retry would be just as invalid.
-    Invalid queries raise ValueError.
+    An invalid command gets a reply with `refused` set. The state machine raises no exception for it, because the node
+    would retry the command in vain. Invalid queries raise ValueError.
 
     snapshot_every: the number of writes after which the app requests a snapshot of its present state; 0 for never.
     """

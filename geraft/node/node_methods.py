@@ -31,7 +31,7 @@ class NodeMethods(ClusterMethods):
         self.stop()
 
     def take_snapshot(self, timeout_seconds: float = 60.0, *, address: str = "") -> int:
-        """Make a snapshot of the app's state on this node, or on the server at the address, and return its index.
+        """Make a snapshot of the app's state on this node, or on the node at the address, and return its index.
 
         The app copies its state (copy_snapshot), or builds the snapshot from the log (fold_snapshot). If the app's
         state differs from the state of the majority, the node gets a snapshot from the leader instead.

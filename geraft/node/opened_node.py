@@ -97,17 +97,18 @@ class OpenedNode(NodeMethods):
        directory.
     4. The node runs in an idle shell or management command, and a web server's process opens the directory.
 
-    A caller that has opened the same directory waits for the hand-over. Other callers get Refused or ReadFailed until
-    the hand-over is done. A failed hand-over is tried again at the next call that needs it, but to the same process
-    only after 30 s. A node that was started with role="own" or by `geraft serve` is never handed over.
+    Processes that have opened the same data directory wait for a hand-over. Other callers get Refused or ReadFailed
+    until the hand-over is done. A failed hand-over is retried at the next call that needs it. The process that failed
+    to take the node gets its next attempt after 30 s at the earliest. A node that was started with role="own" or by
+    `geraft serve` is never handed over.
 
-    Processes are ranked by these rules, in this order:
+    To choose the process that runs the node, geraft ranks the processes by these rules, in this order:
 
     1. A process comes last if its takeover has failed, or if its class could not apply the log.
     2. Processes of the log store's owner come before those of other users, such as root.
-    3. A process comes first if its class has a strict superset of the other's commands. If the commands are equal, the
-    queries are compared in the same way.
-    4. Shells and management commands come after other processes, if one of those is a web server's.
+    3. A process comes before another if its class has all commands of the other's class, and more. If the commands are
+       equal, the queries are compared in the same way.
+    4. If a web server has opened the data directory, shells and management commands come after other processes.
     5. The process that ran the node last comes first.
     6. The process that opened the directory first comes first.
 
@@ -115,16 +116,16 @@ class OpenedNode(NodeMethods):
 
     At a takeover the other processes wait up to two seconds for the best-ranked process to start the node.
 
-    A process that opened a directory, its forked children and the clients from make_client() call only the cluster of
-    that directory. Any other cluster causes WrongCluster. That includes a restored or recovered copy of the cluster,
-    unless the directory itself was restored or recovered into that copy. The error is raised at once if another cluster
-    answers at all known addresses and has a node with the same id. For this check, the node writes the identity of its
-    log store to the file *.identity beside the log at each start.
+    An OpenedNode calls only the cluster to which its data directory belongs, and raises WrongCluster for any other
+    cluster. The same holds in forked children, and for clients from make_client(). A restored or recovered cluster
+    counts as another cluster, unless this data directory was restored or recovered with it. The call fails without
+    retries if the other cluster answers at all known addresses and has a node with this node's id. For this check, the
+    node writes the identity of its log store to the file *.identity beside the log at each start.
 
     A receiver that is connected with this object as `sender` gets the node's signals, wherever the node runs. Signals
-    in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The first signals
-    repeat the node's last change of Raft role, leader and members, if there was one since its start. An exception of
-    the app arrives as a GeraftError with the same text.
+    in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The attached process
+    first gets the latest role_changed, leader_changed and configuration_changed that the node has sent since its start.
+    An exception of the app arrives as a GeraftError with the same text.
     """
 
     def __init__(
@@ -205,7 +206,8 @@ class OpenedNode(NodeMethods):
         """Send the commands that later() has queued, and stop using the node in this process.
 
         If the node runs here, it transfers leadership and stops, and another process takes it over. With role="spawn",
-        the last process waits for the last backup segment, the transfer of leadership and the last snapshot.
+        the last process to stop waits until the node has uploaded its last backup segment, transferred leadership and
+        made its last snapshot.
 
         Blocks like RaftNode.stop. Calling it again is harmless. Later calls of other methods raise NodeStopped.
         """

@@ -98,8 +98,9 @@ class RaftHost(ProcessBound):
     The host's timer ticks twice per heartbeat interval of the host's config. Shorter times in the config of a node are
     rounded up to one tick. In a process patched by gevent, the app threads are greenlets. The work of one group runs in
     order, and never on two threads at a time. The gRPC health service reports the readiness of the host under the
-    service name geraft.Raft, and that of each group under geraft.Raft/NAME. After the node of a declared group has
-    failed, the host is not ready until a new node of that group is ready, or until forget() removes the group.
+    service name geraft.Raft, and that of each group under geraft.Raft/NAME. If the node of a group that was passed to
+    start() fails, the host stops being ready. To make it ready again, start a new node for that group, or remove the
+    group with forget().
 
     A call, a message, or a change of members or settings wakes a quiescent group. Its first `lease` read then needs a
     round of heartbeats. If a process sends no keep-alive for three quarters of an election timeout, all groups with a
@@ -164,8 +165,8 @@ class RaftHost(ProcessBound):
     def start(self, timeout_seconds: float = 30.0, *, groups: Iterable[str] = ()) -> Self:
         """Listen on the port. Blocks until the port is open. Start each node by its own start().
 
-        groups: the groups that the host will run. /ready answers 503 until these are ready too, not only those that
-        have been started so far.
+        groups: the groups that the host will run. The endpoint `/ready` answers with HTTP status 503 until all these
+        groups are ready, including the groups whose nodes have not started yet.
 
         Raises AddressInUse, ConfigError and GrpcHubTaken. The host then releases its port and can't be started again.
         """

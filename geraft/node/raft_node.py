@@ -73,8 +73,8 @@ class RaftNode(NodeMethods):
     Port 0 takes a free port.
     bootstrap: the first voters of a new cluster, as a dict of addresses by id. The list must be the same on each of
     these voters. It creates a cluster only if the log store is empty. If the log store holds state, the list does not
-    change the membership. It may then name the original or the present members, and its addresses are also used to find
-    them. The start fails if the list belongs to another cluster.
+    change the membership. In that case the list may name the original or the present members, and the node also looks
+    for the members at the listed addresses. The start fails if the list belongs to another cluster.
     cluster_name: a name that distinguishes clusters which are created with equal bootstrap lists.
     join: addresses of members of a cluster to join. If its log store is empty, the node asks to be added, and start()
     returns once the node is a learner that the leader can reach. The node becomes a voter when it has caught up, or
@@ -97,8 +97,8 @@ class RaftNode(NodeMethods):
     Every method may be called from any thread and any greenlet, with or without gevent's monkey-patching, and blocks
     only its caller.
 
-    A node can be started once, and runs in the process that started it. In a forked child, apply, commit, read,
-    sessions, feeds, status and cluster_info reach the node through a Client. Everything else raises NodeForked.
+    A node can be started once, and runs in the process that started it. In a forked child, apply(), commit(), read(),
+    status(), cluster_info(), sessions and feeds reach the node through a Client. Everything else raises NodeForked.
 
     An id has 1 to 255 printable ASCII characters, without spaces, commas and equal signs. An address is "host:port" or
     "[::1]:7001"; the host 0.0.0.0 is valid only for `listen`.
@@ -198,8 +198,8 @@ class RaftNode(NodeMethods):
         """Open the log store, listen, and take part in the cluster. Blocks until the node runs, but does not wait for a
         leader.
 
-        With join and an empty log store, blocks until the cluster has added the node. The first start in a process
-        loads the installed plugins (docs/plugins.md).
+        With `join` and an empty log store, the call blocks until the cluster has added the node. The first start in a
+        process loads the installed plugins (docs/plugins.md).
 
         Raises StorageError for a log store that is locked, corrupt, foreign or too new, and BootstrapRefused,
         JoinRefused, AddressInUse, ClassEdited and GrpcHubTaken. The node then releases its log store and port, and
@@ -208,8 +208,8 @@ class RaftNode(NodeMethods):
         If the node already runs in the parent process, for example under a development server with a reloader, this
         object calls that node through a Client, like a forked child does.
 
-        In a process patched by gevent, a running node keeps the hub in which it was started from exiting, even if the
-        hub has no other work.
+        In a process patched by gevent, the hub that started the node does not exit while the node runs, even if the hub
+        has no other work.
         """
         check_timeout(timeout_seconds)
         keep_sources()
@@ -270,7 +270,7 @@ class RaftNode(NodeMethods):
 
     @property
     def config(self) -> Config:
-        """The present settings: those given at the start, with the changes made by tune."""
+        """The present settings: those given at the start, with the changes made by tune()."""
         return self._runtime.tuner.config
 
     def tune(self, timeout_seconds: float = CALL_SECONDS, **changes: float) -> Config:
@@ -297,23 +297,22 @@ class RaftNode(NodeMethods):
         return config
 
     def lease_seconds(self) -> float:
-        """Return the number of seconds during which no other server can become leader; 0.0 if this node may not be
+        """Return the number of seconds during which no other node can become leader; 0.0 if this node may not be
         the leader.
 
-        Use it for work that only the leader may do. The signals leader_confirmed and leader_lost mark when to begin and
-        end such work. Unlike the signals, this value is correct even if the process was suspended in between. The
-        method sends no messages, and reads a clock that continues while the machine sleeps. The guarantee depends on
-        Config.clock_drift_max.
+        Call this method before work that only the leader may do. The signals leader_confirmed and leader_lost mark when
+        to begin and end such work. Unlike the signals, this value is correct even if the process was suspended in
+        between. The method sends no messages, and reads a clock that continues while the machine sleeps. The guarantee
+        depends on Config.clock_drift_max.
 
-        The result is also 0.0 until the followers have granted an exclusive lease, during which they vote for no other
-        server. The leader requests the exclusive lease once this method is called or one of the two signals has a
-        receiver, and gets it a few heartbeats later. Followers grant exclusive leases only while they are used, and for
-        10 s longer.
+        A result above 0.0 needs an exclusive lease: a period during which the followers vote for no other node. The
+        leader requests the exclusive lease when this method is called, or when leader_confirmed or leader_lost has a
+        receiver. The followers grant it a few heartbeats later, and keep renewing it until 10 s after its last use.
 
-        A time that was returned stays valid. After leadership is transferred or lost, the method returns 0.0 at once,
-        but no other server leads before that time has passed. So a transfer of leadership waits for the end of that
-        time: at most 0.9 s by default, and in stop() at most half of the stop timeout. Writes continue meanwhile. A
-        leader that receives a later term steps down, but neither votes nor campaigns until that time has passed.
+        No other node leads during a period that this method has returned, even if later calls return 0.0 because
+        leadership was transferred or lost. So a transfer of leadership waits for the end of that period, while writes
+        continue. The wait is at most 0.9 s by default, and in stop() at most half of the stop timeout. A leader that
+        learns of a later term steps down, but takes no part in elections until the period has ended.
 
         After geraft.open, call this method as `obj.node.raft_node.lease_seconds()`.
         """
@@ -359,8 +358,8 @@ class RaftNode(NodeMethods):
         return self._runtime.life.reached_at
 
     def make_client(self, *, exactly_once: bool = False) -> Client:
-        """Return a client of the cluster, with the rights of this node and its address as the first seed. Close it
-        after use."""
+        """Return a client of the cluster, which has this node's rights and contacts this node first. Close it after
+        use."""
         bytes_max = self.config.largest_message_bytes
         parts = self._runtime.parts
         return node_client(

@@ -49,8 +49,8 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
     make: the class, or a function that returns the initial object. The initial object must be the same on every node.
 
     A command is applied completely or not at all. By raising Refused, a method declares that it has changed nothing.
-    After any other exception, the node restores its last copy of the state and replays the commands since. The copy
-    takes memory, but the rebuild takes time only when a method fails.
+    After any other exception, the node restores its last copy of the state, and replays the commands that came after
+    that copy. The copy takes memory, but the rebuild takes time only when a method fails.
     """
 
     def __init__(self, make: Callable[[], ReplicatedObject]) -> None:

@@ -57,7 +57,7 @@ class CommandFuture(Generic[R_co]):
         return value
 
     def wait(self, timeout_seconds: float | None = None) -> bool:
-        """Block until the command is done, for at most timeout_seconds; return whether it is."""
+        """Block until the command is done, for at most timeout_seconds; return whether it is done."""
         with self._lock:
             if self._done:
                 return True

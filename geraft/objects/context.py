@@ -61,7 +61,8 @@ class Context:
         """A number that rises when the cluster is recovered from one log store or restored from a backup. Log indexes
         can recur after that.
 
-        To build a fencing token, pair the generation with a counter of your state that only grows.
+        For a value that must never decrease, such as a fencing token, use the pair (generation, counter), with a
+        growing counter from your state.
         """
         return self.time.generation
 
@@ -99,7 +100,7 @@ class Context:
         return f"{self.random.getrandbits(128):032x}"
 
     def pass_time(self, seconds: float) -> None:
-        """Advance the time of a plain object, and call its time_passed, if it has one. For tests."""
+        """Advance the time of an object that a test has created directly, and call its time_passed() if it has one."""
         if self._on_node:
             raise RuntimeError("on a node time passes by itself: pass_time is for plain objects, in tests")
         if not seconds >= 0:

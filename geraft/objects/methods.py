@@ -54,8 +54,8 @@ class CommandCall(Generic[P, R_co]):
             bank.deposit.many([("ann", 500), ("bob", 20)])
 
         Costs one write, however many calls there are, and no other command comes between them. Returns the results in
-        order. If some calls were refused, raises PartlyApplied, which has the outcome of each call. If a call raised
-        anything else, raises CommandFailed, and no call is applied.
+        order. If some calls were refused, raises PartlyApplied, which has the outcome of each call. If a call fails
+        with any other exception, no call is applied, and many() raises CommandFailed.
         """
 
     @abstractmethod
@@ -241,8 +241,9 @@ def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
     `version` and `name` identify the command in the log. To change what a call does, raise the version, and keep the
     old method for existing log entries: see docs/objects.md.
 
-    During a rolling restart, callers use the old version until all members have the new one; a member that does not
-    answer counts as old. Every node refuses an entry that is not a call of the class.
+    While you deploy a new version of a command, callers use the old version until all members have the new one. A
+    member that does not answer is assumed to have only the old version. Every node refuses a log entry that does not
+    call a command of the class.
     """
     if method is None:
         return lambda method: Command(method, name, version)

@@ -45,14 +45,14 @@ class ReplicatedObject:
     sends each call to the cluster. Bank() is a plain object with the state; each node creates one, and tests can do so
     as well. Commands and queries run one at a time, so they need no locks.
 
-    Snapshots contain the attributes; these may have any type that is allowed for arguments (see docs/objects.md). A
-    class may define its own `snapshot(self) -> bytes`, and `restore(self, snapshot: bytes) -> None`, which is called on
-    a new object.
+    A snapshot contains the object's attributes, which may have the same types as the arguments of commands
+    (docs/objects.md). For a format of your own, define `snapshot(self) -> bytes` and
+    `restore(self, snapshot: bytes) -> None`. The node calls restore() on a new object.
 
     Optional methods, called on every node:
 
-    - `time_passed(self) -> None`: called before the commands of an entry whose log time is later than that of the
-    previous entry. Use it to remove expired data.
+    - `time_passed(self) -> None`: called whenever a new log entry advances the log time, before that entry's commands
+      run. Use it to remove expired data.
 
     - `next_deadline(self) -> float | None`: the context.elapsed_seconds at which time_passed has to be called next,
     even if there are no commands; None for never.
@@ -63,40 +63,51 @@ class ReplicatedObject:
     The keyword in `class Bank(ReplicatedObject, name="Bank")` sets the name of the class in the log and in snapshots.
     Keep this name when you rename the class.
 
-    Limits: A call is refused if it exceeds message_bytes_max, or if it has an integer of more than 2,048 bytes, more
-    than 2,000,000 containers (a deque counts as ten), more than 100 different keys or members with the same hash(), or
-    integer keys that are chosen to make a dict or set slow. Containers may be nested 64 levels deep, of which 30 may be
-    containers other than lists and dicts. The results of all calls in one entry may total 64 MiB; further calls are
-    applied, but raise AnswerLost.
+    A call is refused if it is larger than Config.message_bytes_max, or if its arguments contain:
 
-    These limits apply to each call alone. Over many calls, numeric keys from an untrusted caller can still make a dict
-    slow; strings cannot, and structures are safe with all keys. geraft.open raises an error if an initial attribute has
-    an unsupported type. Attributes that a command sets are checked only from time to time: the node then logs an error,
-    and `geraft status` shows the problem once a snapshot has failed.
+    - an integer of more than 2,048 bytes
+    - more than 2,000,000 containers, where a deque counts as ten
+    - more than 100 different dict keys or set members with the same hash()
+    - integer keys that are chosen to make a dict or set slow.
 
-    Failures: To undo a call that raised, a node restores its last copy in memory and repeats the commands since. For a
-    state above 4 MiB or a class with its own snapshot(), that copy is a snapshot. After a snapshot is restored, two
-    references to one value have become two separate values. If time_passed raises, the error is logged and its changes
-    are undone.
+    Containers may be nested 64 levels deep, of which 30 may be containers other than lists and dicts. The results of
+    all calls in one log entry may total 64 MiB. Calls beyond that limit are applied, but raise AnswerLost.
 
-    State checks: Without state_hash, nodes compare hashes of the attributes, but only after new entries or a restart,
-    and at most every ten election timeouts. Hashing takes at most a hundredth of the leader's time. Writes wait for a
-    hash about as long as for a snapshot. Nodes whose __init__ sets different attributes are not compared.
-    state_check_entries=0 turns the checks off.
+    The checks of arguments see one call at a time. So an untrusted caller can still slow down a dict of your object by
+    adding colliding numeric keys over many calls. String keys are safe, and geraft.structures is safe with all keys.
 
-    Edits: After a crash, a node raises ClassEdited if the entries since its snapshot produce other outcomes than in
-    their first run; see docs/objects.md. The messages of refusals and failures are not compared. The attributes of a
-    small state are compared after each batch of entries, as long as these comparisons take at most half a percent of
-    the time. Attributes that were added or removed are ignored, and so are all attributes of a class with its own
-    snapshot().
+    geraft.open raises an error if `__init__` sets an attribute of an unsupported type. Attributes that a command sets
+    are checked only from time to time. If that check finds an unsupported type, the node logs an error. `geraft status`
+    shows the problem once a snapshot has failed.
 
-    Snapshots before an edit: A node makes a snapshot when it stops. It also makes one when no command of the class has
-    run for two seconds, or for a second per 100 KB of state, unless the state exceeds 4 MiB or compaction_log_bytes is
-    0. It skips these snapshots, and logs why, in these cases: a value is referenced twice or can't be stored; a command
-    has changed a class attribute or a global variable (docs/objects.md); a type was registered after
-    geraft.open; a feed has not confirmed a refused or failed call. The snapshot at a stop has to be complete within
-    stop_timeout_seconds. In a process patched by gevent, a signal handler can't wait for the snapshot: let the handler
-    set a flag, and stop the node outside it.
+    Failures: A node keeps an earlier copy of the object in memory. To undo a command that raised an exception, the node
+    restores that copy, and replays the commands that came after it. The copy is a snapshot if the state exceeds 4 MiB,
+    or if the class defines snapshot(). After a snapshot is restored, two references to one value have become two
+    separate values. If time_passed raises, the error is logged and its changes are undone.
+
+    State checks: If the class has no state_hash(), the nodes compare hashes of the object's attributes. They do so only
+    after new entries or a restart, and at most once in ten election timeouts. Hashing takes at most 1% of the leader's
+    time. Computing a hash delays writes about as long as making a snapshot does. Nodes whose __init__ sets different
+    attributes are not compared. state_check_entries=0 turns the checks off.
+
+    Edits of the class: After a crash, a node replays the entries since its last snapshot. It raises ClassEdited if
+    their outcomes differ from those of the first run (docs/objects.md). The comparison ignores the text of error
+    messages. For a small object, it also covers the attributes after each batch of entries, as long as that takes at
+    most 0.5% of the time. Attributes that were added or removed are ignored, and so are all attributes of a class with
+    its own snapshot().
+
+    Extra snapshots: So that edited code need not replay old commands, a node makes a snapshot when it stops. It also
+    makes an idle snapshot when no command of the class has run for two seconds. For a state above 200 KB, that time is
+    one second per 100 KB. There are no idle snapshots if the state exceeds 4 MiB, or if compaction_log_bytes is 0. The
+    node skips both kinds of extra snapshot, and logs why, in these cases:
+
+    - The object refers to the same value twice, or holds a value that can't be stored.
+    - A command has changed a class attribute or a global variable (docs/objects.md).
+    - A type was registered after the call of geraft.open.
+    - The consumer of a feed has not yet confirmed a call that was refused or failed.
+
+    The snapshot at a stop has to be complete within stop_timeout_seconds. In a process patched by gevent, a signal
+    handler can't wait for the snapshot: let the handler set a flag, and stop the node outside it.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_geraft_context")  # a slot, so that it is not an attribute of the state
@@ -134,7 +145,7 @@ class ReplicatedObject:
         consistency: str = "linearizable",
         exactly_once: bool = False,
     ) -> Self:
-        """Return the object of this class that the cluster holds, reached through a node or a client.
+        """Return a proxy of the cluster's replicated object, which sends its calls through the given node or client.
 
             bank = Bank.over(Client("10.0.0.1:7001,10.0.0.2:7001"))
 
@@ -166,7 +177,7 @@ class ReplicatedObject:
         min_index: let the contacted node answer queries from its own state, once it has applied the entry at this
         index. Pass the result of a command's commit() to see that command on any node.
         max_age_seconds: let the contacted node answer queries from its own state, which must include all commands that
-        were answered at least max_age_seconds ago.
+        were acknowledged at least max_age_seconds ago.
 
         Omitted options keep their values. On an object that is not a proxy, this method has no effect.
         """
@@ -241,7 +252,7 @@ class ReplicatedObject:
     def node(self) -> RaftNode | OpenedNode:
         """The node through which the object is reached, for its status, members and snapshots.
 
-        Raises ConfigError if there is none: the object is plain, or reached through a client.
+        Raises ConfigError if the object was created directly, as in a test, or is reached through a Client.
         """
         link = self._geraft_link_or_none()
         if link is None:

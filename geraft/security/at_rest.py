@@ -33,7 +33,7 @@ Keys = Callable[[], Sequence[bytes]]
 
 
 class KeyMissing(StorageFailed):
-    """The data was encrypted with another key than the given ones."""
+    """The key that encrypted the data is not among the given keys."""
 
 
 class EncryptedRepository(SnapshotRepository):

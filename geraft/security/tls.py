@@ -186,15 +186,15 @@ class Tls:
         RaftNode(..., tls="certs/n1")
         Client("10.0.0.1:7001", tls=Tls("certs/ops"))
 
-    directory: a directory with ca.crt, tls.crt and tls.key in PEM. `geraft certs` writes this layout, and orchestrators
-    mount it. The path of each file can also be passed separately. An optional clients-ca.crt is the authority for
-    clients; ca.crt is then for members alone, and clients-ca.crt can't issue certificates for members. A client may
-    have a file `token` in place of certificate and key. The files are watched: valid changes take effect within
-    seconds, and invalid ones are logged and ignored.
+    directory: a directory with ca.crt, tls.crt and tls.key in PEM. `geraft certs` writes this layout, which container
+    orchestrators also use. The path of each file can also be passed separately. If the directory also has
+    clients-ca.crt, that authority is valid only for clients, and ca.crt only for members. A client may have a file
+    `token` in place of certificate and key. The files are watched: valid changes take effect within seconds, and
+    invalid ones are logged and ignored.
 
     plain: treatment of connections without TLS while a running cluster changes to TLS (docs/security.md). "refuse"
     rejects them; "accept" accepts them from everybody and allows every call; "dial" does the same, and also connects to
-    other servers without TLS.
+    other nodes without TLS.
 
     Raises ConfigError, which names the file.
 
@@ -278,7 +278,7 @@ class Tls:
             )
 
     def server_name(self, id: str = "") -> str:
-        """Return the DNS name to expect in a server's certificate: the name of the member `id`, or without an id the
+        """Return the DNS name to expect in a node's certificate: the name of the member `id`, or without an id the
         name that all members have."""
         return member_dns_name(self.credentials.identity.cluster, id) if id else SERVER_NAME
 

@@ -47,8 +47,8 @@ class Database(AppHandle):
     same effect on all nodes raises geraft.Refused. Without a leader, or if the outcome is unknown, calls raise the same
     errors as RaftNode.apply().
 
-    Reads see all writes that were answered before they began, unless with_options says otherwise. Each node stores the
-    database in a file, `path`, which any tool may read while it is written; connect() and sqlite_utils() open it.
+    Reads see all writes that were acknowledged before they began, unless with_options says otherwise. Each node stores
+    the database in a file, `path`, which any tool may read while it is written; connect() and sqlite_utils() open it.
 
     Objects can be used by any thread, greenlet and forked process. geraft.open and Database.over create them.
 
@@ -59,9 +59,10 @@ class Database(AppHandle):
     docs_data, or name one after ON, REFERENCES, TABLE or INTO. `_geraft` must not appear anywhere in the text of a
     statement: pass such a text as a parameter. randomblob() returns at most 1,000,000 bytes.
 
-    Time: 'now' is log time in a CHECK, and fails in an index or generated column. In a query it is the clock of the
-    answering machine. Text that is not UTF-8 raises OperationalError in two cases: if it is the argument of a time
-    function, and if it is written together with 'now' to a row that has an index on a time function.
+    Time: In a CHECK constraint, 'now' is the time of the log entry. In an index or a generated column, 'now' is an
+    error. In a query, 'now' comes from the clock of the machine that answers. Text that is not UTF-8 raises
+    OperationalError in two cases: if it is the argument of a time function, and if it is written together with 'now' to
+    a row that has an index on a time function.
 
     Queries can't use ATTACH, VACUUM, transactions, a PRAGMA that is a setting, the table `_geraft`, or functions and
     virtual tables that reach beyond the database. They may call sqlite_version() and read dbstat. The table `_geraft`
@@ -70,10 +71,11 @@ class Database(AppHandle):
     until it returns.
 
     Limits: One call may take 1,000 million steps of SQLite's virtual machine. It may return 128 MiB, or twice the size
-    of the longest call so far if that is more. A LIKE or GLOB pattern may have 1,000 bytes. Creating an index on plain
-    columns is exempt from the limit on how much one call may add to the database. SQLite may use three quarters of the
-    memory of the machine or container, for all databases of the process; a query that needs more fails. Changed rows
-    stay in memory until the call ends. A call that exceeds the limit on growth fails with "database or disk is full".
+    of the largest call so far, whichever is more. A LIKE or GLOB pattern may have 1,000 bytes. Creating an index on
+    plain columns is exempt from the limit on how much one call may add to the database. SQLite may use three quarters
+    of the memory of the machine or container, for all databases of the process; a query that needs more fails. Changed
+    rows stay in memory until the call ends. A call that exceeds the limit on growth fails with "database or disk is
+    full".
 
     Costs: A write that uses printf() or format() takes a second round of replication, during which no other write runs,
     so prefer `||`. A write to a virtual table is executed twice, because a trial run first measures its cost.
@@ -82,10 +84,11 @@ class Database(AppHandle):
     reads the rows that its own cascade deletes. An insert may miss a foreign key violation if it also supplies a parent
     key that existing rows lacked.
 
-    State checks compare the results of statements and a changing sample of rows, also between different versions of
-    SQLite. They compare the terms of a search index and the rows of an R-tree, not their shadow tables. These tables
-    and their rows in sqlite_stat1 may differ between nodes, so copy neither into other tables. A node logs a warning
-    if another node has a different version of SQLite. The version of Python changes the result of no write.
+    To detect that their databases differ, nodes compare the results of statements and a changing sample of rows. This
+    also works between different versions of SQLite. For a search index or an R-tree, nodes compare the content, and not
+    the shadow tables in which SQLite stores it. Shadow tables and their rows in sqlite_stat1 may differ between nodes,
+    so do not copy them into other tables. A node logs a warning if another node has a different version of SQLite. The
+    results of writes do not depend on the version of Python.
     """
 
     def __init__(self, link: ClusterLink, path: str) -> None:
@@ -230,14 +233,14 @@ class Database(AppHandle):
         return read_results(self._link.read(pack_statements([statement])))[0]
 
     def catch_up(self) -> None:
-        """Block until the file at `path` has all writes that were answered so far. Raises as RaftNode.read."""
+        """Block until the file at `path` has all acknowledged writes. Raises the errors of RaftNode.read."""
         self._link.catch_up()
 
     def connect(self, *, stale: bool = False) -> sqlite3.Connection:
         """Open a read-only connection to the database file of the node in this process.
 
-        The connection sees all writes that were answered before this call, and sees later writes once the node has
-        executed them. catch_up() waits for the writes answered so far.
+        The connection sees all writes that were acknowledged before this call, and sees later writes once the node has
+        executed them. catch_up() waits for the writes acknowledged so far.
 
         stale: whether to open the file as it is, without waiting for earlier writes.
 

@@ -122,13 +122,13 @@ class RaftStorage(ABC):
     Only one thread at a time calls the methods. The exception is `read`, which several threads may call at any time
     between open and close. Every method raises StorageFailed if the device fails.
 
-    initialise, write, record_snapshot, forget_snapshot, compact and reset are each atomic, and need one sync to disk.
-    After any error the log store accepts no more writes, because a failed sync may have lost data.
+    initialise(), write(), record_snapshot(), forget_snapshot(), compact() and reset() are each atomic, and need one
+    sync to disk. After any error the log store accepts no more writes, because a failed sync may have lost data.
 
     If `path` is set, to_raft_app(app) keeps the snapshots beside the log store.
 
-    The method `recover` is optional. It is required by geraft.recovery, and by a node with an empty log store that has
-    a cluster secret or joins a cluster through the list of members.
+    The method `recover` is optional. geraft.recovery needs it. A node that starts with an empty log store also needs
+    it, if the node has a secret or joins its cluster through the member list.
     """
 
     durable: bool = True
@@ -194,7 +194,8 @@ class RaftStorage(ABC):
     def read(self, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
         """Return the entries [first_index, last_index] in order, up to about bytes_max but at least one batch.
 
-        Returns nothing if first_index is not held. Raises StorageCorrupt if the stored bytes are damaged.
+        Returns an empty list if the log store has no entry at first_index. Raises StorageCorrupt if the stored bytes
+        are damaged.
         """
 
     @abstractmethod
@@ -209,19 +210,20 @@ class RaftStorage(ABC):
     def forget_snapshot(self, index: int) -> None:
         """Remove the snapshot of that index from the catalogue, durable on return. No error if there is none.
 
-        Called before the snapshot's bytes are deleted: a crash between the two leaves an unused file, and not a missing
-        one.
+        The node calls this method before it deletes the snapshot's file. So a crash can leave an unused file, but never
+        a record without its file.
         """
 
     @abstractmethod
     def compact(self, index: int, bytes_max: int) -> EntryId:
-        """Drop the oldest batches that end at or before index, in one atomic durable step. Return the new base of
-        the log.
+        """Drop the oldest batches that end at or before `index`, in one atomic durable step.
+
+        Returns the new base of the log, which is the entry directly before the oldest stored entry.
 
         One call drops whole batches of up to about bytes_max in total, but at least one batch if any may be dropped.
         Call the method again until the base no longer changes.
 
-        Raises CompactionRefused, and changes nothing, if no snapshot in the catalogue covers index.
+        Raises CompactionRefused, and changes nothing, if no recorded snapshot covers the entry at `index`.
         """
 
     @abstractmethod

@@ -47,7 +47,7 @@ class MemoryStorage(RaftStorage):
         return self._state, tuple(self._batches)
 
     def put_back(self, image: Image) -> None:
-        """Restore the contents of an image. Only while the log store is closed."""
+        """Restore the contents that image() returned. The log store must be closed."""
         assert not self._opened, "close it first"
         self._state, self._batches = image[0], list(image[1])
 

@@ -88,8 +88,7 @@ def lock_store(name: str, path: str) -> FileLock:
 
 @contextlib.contextmanager
 def locked(path: str) -> Iterator[None]:
-    """Lock the log store at path while the context is entered, with the file `path + ".lock"`. For log stores outside
-    geraft.
+    """Hold the lock of a custom log store during a `with` block. The lock file is `path + ".lock"`.
 
     Creates the file and its directory if needed. Forked children do not keep the lock. Raises StorageLocked and
     StorageFailed.

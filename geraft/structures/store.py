@@ -53,36 +53,44 @@ class Structures(
         store = geraft.open("n1", Structures, id="n1", members={...})
         store.dict("accounts")["ann"] = 500
 
-    Like any replicated object, it is opened with geraft.open, or with Structures.over(node or client). A structure
-    exists as long as it holds something. A name belongs to one structure at a time: using it for another kind raises
-    WrongKind.
+    Get the Structures object from geraft.open, or pass a node or client to Structures.over(). A structure exists as
+    long as it holds something. A name belongs to one structure at a time: using it for another kind raises WrongKind.
 
-    Use `dict`, `lock` and the other methods that return handles. Methods such as `dict_set` are the commands that the
-    log contains.
+    Get each structure from a method such as dict() or lock(). Methods such as dict_set are the low-level commands that
+    these structures write to the log.
 
-    Differences from Python's classes: Iteration continues while other callers change a structure. Operators, slices and
-    copy() return plain dicts, sets and lists. repr shows only the name. `dict(d)` and `{**d}` read each key separately,
-    while d.copy() reads the items in batches. `with lock as held` yields the lock. List.sort raises WrongKind for items
-    without an order, such as NaN or sets. If equal members, such as 7 and 7.0, are written to a sorted set, it keeps
-    the one written last. A semaphore has at least one permit, and only a holder can release it. Queue has no
-    shutdown(), because a queue outlives its processes; put a message that ends the workers instead.
+    The structures differ from Python's classes in these ways:
+
+    - Iteration continues while other callers change a structure.
+    - Operators, slices and copy() return plain dicts, sets and lists.
+    - repr() shows only the name of the structure.
+    - dict(d) and `{**d}` read each key separately, while d.copy() reads the items in batches.
+    - `with lock as held` sets `held` to the lock.
+    - List.sort raises WrongKind for items without an order, such as NaN or sets.
+    - If equal members, such as 7 and 7.0, are written to a sorted set, it keeps the member written last.
+    - A semaphore has at least one permit, and only a holder can release a permit.
+    - A queue has no shutdown(), because it outlives its processes. To stop the workers, send them a message.
 
     Limits and costs: A dict, cache, set or sorted set holds at most 100 different keys with the same hash(); strings,
     bytes, dates and 64-bit integers never reach this limit. The commands of one log entry may search, sort or move a
     total of 500 million list items. Inserting into a list moves the items behind it; the time of other operations on
     single items does not depend on the size of the structure.
 
-    Timing: A waiting caller checks again at most 50 times a second. A process renews its claim leases together, each
-    three times within its duration. An expired item may stay readable for one heartbeat. If the leader's process pauses
-    for about 2 s or more, the pause does not count as log time, unless the leader is the only voter.
+    Timing: A waiting caller checks again at most 50 times a second. A process renews each claim lease three times per
+    lease_seconds, and sends its renewals together. An expired item may stay readable for one heartbeat. If the leader's
+    process pauses for about 2 s or more, the pause does not count as log time (the cluster's clock), unless the leader
+    is the only voter.
 
-    Subclasses: A command, __init__, restore and time_passed share the values that they read or store with the
-    structures until they return, and may change these values in place. Queries get copies. items(), values(), copy()
-    and loops over a list always return copies. When a command ends, each stored value that it has read or written is
-    copied, so that it is not shared with an attribute or another key. A list or dict with 256 or more items is an
-    exception, also if it is nested in up to two smaller dicts: only its used items are copied. It is still copied whole
-    if the command iterates over it, removes or moves items, keeps it, or is refused. A command that stores a value of
-    an unsupported type fails and is undone.
+    Subclasses: Inside a command of a subclass, a structure returns the stored value itself and not a copy, so the
+    command can change the value in place. A value that the command stores is shared in the same way, until the command
+    returns. These rules also hold for `__init__`, restore() and time_passed(). Queries get copies. items(), values(),
+    copy() and loops over a list always return copies.
+
+    When a command of a subclass ends, geraft copies each stored value that the command has read or written. So no
+    stored value stays shared with an attribute or another key. For a list or dict with 256 or more items, geraft copies
+    only the items that the command has used. This shortcut also works if the large value is nested in one or two
+    smaller dicts. It does not apply if the command iterates over the value, removes or moves items, keeps a reference
+    to the value, or is refused. A command that stores a value of an unsupported type fails and is undone.
     """
 
     @staticmethod
@@ -140,7 +148,7 @@ class Structures(
 
     @on_caller
     def lock(self, name: str, *, lease_seconds: float = LEASE_SECONDS) -> Lock:
-        """Return the lock of this name. lease_seconds: how long it stays locked after its holder has died."""
+        """Return the lock of this name. lease_seconds: how long the lock stays locked after its holder has died."""
         return Lock(self, name, lease_seconds=lease_seconds)
 
     @on_caller
@@ -160,12 +168,13 @@ class Structures(
 
     @on_caller
     def election(self, name: str, candidate: Any = None, *, lease_seconds: float = LEASE_SECONDS) -> Election:
-        """Return the election of this name, for this candidate; the default is host name and process id."""
+        """Return the election of this name. `candidate` identifies the caller, by default by host name and process
+        id."""
         return Election(self, name, candidate, lease_seconds=lease_seconds)
 
     @on_caller
     def party(self, name: str, member: Any = None, *, lease_seconds: float = LEASE_SECONDS) -> Party:
-        """Return the group membership of this name, for this member; the default is host name and process id."""
+        """Return the party of this name. `member` identifies the caller, by default by host name and process id."""
         return Party(self, name, member, lease_seconds=lease_seconds)
 
     @on_caller

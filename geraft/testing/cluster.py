@@ -50,7 +50,7 @@ Leadership transfers, membership changes and votes still use the election timeou
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 60.0
 STATUS_TIMEOUT_SECONDS = 2.0
-"""Least timeout of one status request."""
+"""Minimum timeout of one status request."""
 WAIT_SECONDS = DefaultSeconds(30.0)
 STATUS_SECONDS = DefaultSeconds(15.0)
 CLIENT_SECONDS = DefaultSeconds(10.0)
@@ -111,8 +111,7 @@ class NodeProcess:
         patched: run the node with the standard library monkey-patched by gevent, like a web server on gevent.
         prefix: a wrapper command, such as nsenter. It must exec the rest of its arguments, so that the process id stays
         the same.
-        may_fork: start the process from a fork server if the system supports that. A forked process starts ten times as
-        fast.
+        may_fork: start the process from a fork server if the system supports that. A forked process starts much faster.
         """
         self.id = node_id
         self.log_path = log_path

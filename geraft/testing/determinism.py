@@ -3,7 +3,8 @@ differ between nodes.
 
 assert_deterministic() and check_determinism() run the check. The docstring of check_determinism() lists the replays.
 
-When run as a program (python -m geraft.testing.determinism JOB RESULT), this module is one of the replaying processes.
+When run as a program (`python -m geraft.testing.determinism JOB RESULT`), this module is one of the replaying
+processes.
 """
 
 from __future__ import annotations
@@ -161,8 +162,9 @@ def check_determinism(
     - The refused commands are left out. This finds apps that change their state before they raise Refused.
 
     Every reply must equal the reply in the first replay, and so must the state wherever it can be read. A log of more
-    than 200 commands is compared at 200 entries. The state of a plain RaftApp is read from its copies, or from its
-    folds if it makes no copy. If it does neither, only replies and answers are compared, and the result has no states.
+    than 200 commands is compared at 200 entries. The state of a plain RaftApp is read from the snapshots that it
+    copies, or else from those that it folds. If the app makes no snapshots, only the replies to commands and queries
+    are compared, and `states` in the result is 0.
 
     app_factory: creates an app that shares no file and no global with other apps. It is called often, also in other
     processes, so it must be a module-level class or function, or a string "module:name".

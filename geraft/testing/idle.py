@@ -47,13 +47,13 @@ def wait_until_idle(*nodes: object, timeout_seconds: float = 60.0) -> None:
     deleted. The receivers of the node's signals have returned, and the logging handlers have all queued records. So a
     test can assert right afterwards that something did not happen.
 
-    If a leader is among the nodes, its running members among them also hold its whole log, and have applied what it has
-    committed. If these nodes are a majority, the whole log is committed. A follower that is passed without its leader
-    only finishes what it has received.
+    If you pass a leader together with running followers, these followers also hold the leader's whole log, and have
+    applied all committed entries. If these nodes are a majority, the whole log is committed. A follower that is passed
+    without its leader only finishes what it has received.
 
-    Work that only a future timer starts is not waited for: an election, a periodic snapshot, the expiry of a lock, or
-    the next attempt after a failed snapshot. Neither are reads, calls that have not reached the leader yet, and the
-    continuous backup. Nodes that keep receiving writes do not become idle.
+    The function does not wait for work that a timer will start later: an election, a periodic snapshot, the expiry of a
+    lock, or the next attempt after a failed snapshot. Nor does it wait for reads, for calls that have not reached the
+    leader yet, or for the continuous backup. Nodes that keep receiving writes do not become idle.
 
     nodes: nodes that run in this process. Each is a RaftNode, a RaftHost with all its groups, or what geraft.open
     returns. They may belong to different clusters. A node that was stopped or never started is idle. A node that has
@@ -61,7 +61,7 @@ def wait_until_idle(*nodes: object, timeout_seconds: float = 60.0) -> None:
 
     Any thread or greenlet may call the function, except those on which a node runs your app or your receivers. Raises
     AssertionError after timeout_seconds, with the components that are still busy. Raises ConfigError for an argument
-    that is no node of this process.
+    that is not a node of this process.
     """
     check_timeout(timeout_seconds)
     deadline = monotonic() + timeout_seconds

@@ -84,8 +84,8 @@ class Report:
     """Result of check(), with a short counterexample if the history is not linearizable.
 
     part: the operations of the counterexample, in the order of their calls. All of them use `key`, and no order of them
-    explains their answers. The counterexample stays illegal if any single omitted operation is added that was called
-    before the failing operation returned.
+    explains their answers. Other operations that began before `failing` returned are left out only if adding any one of
+    them would not explain the answers either.
     failing: the operation of `part` after which no valid order was left.
     configurations: the number of search states that were tried. Each is a set of ordered operations with a model state.
     """

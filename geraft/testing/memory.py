@@ -26,7 +26,7 @@ from geraft.runtime.reports.status import NodeStatus
 Object = TypeVar("Object", bound=ReplicatedObject)
 
 BEGAN_AT = 1_800_000_000.0
-"""Unix time at the start."""
+"""Unix time at which the clock of a MemoryCluster starts."""
 
 
 class MemoryCluster(Generic[Object]):
@@ -72,7 +72,8 @@ class MemoryCluster(Generic[Object]):
             self.app.time_passed(LogTime(self.seconds, wall_seconds, 1), self.index)
 
     def run_by(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """Let time follow the given clock from now on, for tests that sleep. clock: returns seconds."""
+        """Let time follow the given clock from now on, for tests that sleep. clock: a function that returns the time in
+        seconds."""
         self._clock, self._clock_read_at = clock, clock()
 
     def _keep_time(self) -> None:

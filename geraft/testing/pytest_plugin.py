@@ -133,7 +133,9 @@ def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 @pytest.fixture
 def raft_cluster(request: pytest.FixtureRequest, tmp_path: Any) -> Iterator[Cluster]:
-    """A running Cluster of `geraft serve` processes on loopback; @pytest.mark.raft_cluster(size=5) for another size.
+    """A running Cluster of `geraft serve` processes on loopback.
+
+    For another number of nodes, mark the test with `@pytest.mark.raft_cluster(size=5)`.
 
     Data and logs are below tmp_path, which pytest keeps for a while. The processes end with the test.
     """

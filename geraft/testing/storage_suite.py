@@ -249,7 +249,7 @@ class StorageSuite:
         storage.close()
 
     def test_a_write_is_in_the_files_before_the_store_is_closed(self, tmp_path: Path) -> None:
-        """A copy of the files of an open log store is what a killed process leaves."""
+        """A copy of the files of an open log store, as a killed process would leave them, must hold each write."""
         if not self.persistent:
             return
         ballot, batches = Ballot(2, "n2"), [commands(2, 1, 3)]

@@ -100,7 +100,8 @@ def leave_descendants_unbound() -> None:
 def daemon_thread(run: Callable[..., None], *args: Any, name: str) -> threading.Thread:
     """Return an unstarted `threading.Thread`, which is a greenlet in a monkey-patched process.
 
-    Like a native thread, it does not continue in a forked child, and does not swallow the exit of a signal handler.
+    Like a native thread, the greenlet does not continue in a forked child. It also does not swallow a SystemExit that a
+    signal handler raises.
     """
     return threading.Thread(target=bound_to_process(forwards_exit(run)), args=args, name=name, daemon=True)
 

@@ -15,7 +15,7 @@ V = TypeVar("V")
 
 
 class KeyChange(NamedTuple, Generic[K, V]):
-    """A changed key with its new value. deleted: the key was deleted, and value is None."""
+    """A changed key with its new value. deleted: whether the key was deleted. If so, `value` is None."""
 
     key: K
     value: V | None

@@ -53,8 +53,8 @@ _TOO_LONG = (
 class Cursor:
     """A cursor with the interface of `sqlite3.Cursor`.
 
-    A fetch first returns the rows buffered in `_rows`, and then the rows of `_open_statement` or `_spilled`. After the
-    last row it raises `_error`, if that is set.
+    Internally, a fetch first returns the rows buffered in `_rows`, and then the rows of `_open_statement` or
+    `_spilled`. After the last row it raises `_error`, if that is set.
     """
 
     arraysize = 1

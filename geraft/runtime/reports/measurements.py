@@ -51,9 +51,9 @@ class Measurements:
     apply: time from the commit until the app has applied the batch.
     log_write: duration of one write to the log store, including its sync.
     read_confirm: time until a majority has confirmed a group of reads.
-    queues: number of waiting items in node_loop, log_writer, applier and signals.
+    queues: number of waiting items in each internal queue: "node_loop", "log_writer", "applier" and "signals".
     elections: number of elections in which the node was a candidate, by reason: leader_silent, leader_gone (the
-    leader's process ended), no_leader, undecided (the previous election had no winner) and handed_over.
+    leader's process ended), no_leader, `undecided` (the previous election had no winner) and handed_over.
     leader_changes: how often the node learned of another leader.
     committed_entries: number of entries whose commit the node has learned of.
     failed_calls: number of failed calls of all nodes and clients of this process, by the name of the error.

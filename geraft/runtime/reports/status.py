@@ -37,10 +37,10 @@ class PeerStatus:
     has_read_lease: bool = False
     """On a leader, whether the member may hold a read lease, so that commits wait for it."""
     read_lease_refused_seconds: float = 0.0
-    """On a leader, for how much longer the member gets no read lease because it has held commits up; otherwise 0."""
+    """On a leader, the time until the member may get a read lease again, after it has delayed commits; otherwise 0."""
     is_behind: bool = False
-    """On a leader, whether the member needs a snapshot, or lacks the leader's first entry or one that was committed
-    five seconds ago."""
+    """On a leader, whether the member lags. A member lags if it needs a snapshot, lacks the first entry of the leader's
+    term, or lacks an entry that was committed five seconds ago."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,8 +82,8 @@ class FeedStatus:
 class DatabaseStatus:
     """Status of a database of geraft.db, according to the entries that the reporting node has applied.
 
-    The leader counts the writers of all machines. Another member counts those of its own machine, and large
-    transactions.
+    On the leader, the status covers the writers of all machines. On another member, it covers only the writers of that
+    member's machine, and large transactions.
 
     commits: the number of write transactions since the database was created.
     waiting_writers: the number of connections that wait for the write lease.
@@ -178,7 +178,7 @@ class NodeStatus:
     log_size_bytes: int = 0
     """Size of the node's log, estimated from the average size of entries."""
     release: str = ""
-    """Version of geraft that the node runs; empty before 0.1.0."""
+    """Version of geraft that the node runs; empty if that version is older than 0.1.0."""
     wire_version: int = 0
     """Version of the node's protocol (docs/upgrades.md); 0 before 0.1.0."""
     log_version: int = 0
@@ -199,11 +199,13 @@ class NodeStatus:
     date_ahead_seconds: float = 0.0
     """On a leader, how far the date and time in the log, which apps see, are ahead of the wall clocks of a majority."""
     state_difference: str = ""
-    """On a leader, which members have different states without being in quarantine; empty if none is known."""
+    """On a leader, a description of the members whose states differ, but which are not in quarantine (see state_error).
+    Empty if no difference is known."""
     identity: str = ""
     """Identity of the cluster, as in ClusterInfo."""
     not_ready_reason: str = ""
-    """Why a write at this node would not succeed now. Empty if it would succeed, and before 0.3.0."""
+    """Why a write at this node would not succeed now. Empty if it would succeed, or if the node's release is older than
+    0.3.0."""
     databases: tuple[DatabaseStatus, ...] = ()
     """The databases of geraft.db, ordered by name."""
     is_quiescent: bool = False
@@ -217,7 +219,8 @@ class NodeStatus:
     disk_free_bytes: int = 0
     """Free space on the node's disk."""
     disk_reserve_bytes: int = 0
-    """Free space below which the node has no room for new data; 0 without a disk, and before 0.4.0."""
+    """Free space below which the node has no room for new data; 0 if the node has no disk, or if its release is older
+    than 0.4.0."""
     disk_warning: str = ""
     """Why the disk needs more space soon; empty if it has enough."""
     backup_age_seconds: float = 0.0
@@ -225,7 +228,8 @@ class NodeStatus:
     backup_error: str = ""
     """Why the continuous backup fails; empty if it works, or the cluster has none."""
     listed_ids: tuple[str, ...] = ()
-    """The ids in the list of members with which the node was started. Empty without a list, and before 0.5.0."""
+    """The ids in the list of members with which the node was started. Empty if the node got no list, or if its release
+    is older than 0.5.0."""
     lists_founders: bool = False
     """Whether the cluster was created with the member list in listed_ids."""
     has_read_lease: bool = False
@@ -238,7 +242,8 @@ class NodeStatus:
     lease_reads_asked: int = 0
     """Number of reads with the consistency "lease" that had to ask the leader or a majority.
 
-    The first node that gets a read counts it. On a leader this includes the reads of clients, which always ask it.
+    A read is counted on the node that receives it first. The leader's count includes the reads of clients, because
+    clients send them to the leader.
     """
 
 
@@ -247,6 +252,7 @@ class ClusterInfo:
     """The leader and the members, as the asked node reports them.
 
     leader_id: "" if no leader is known.
+    members: all members, including the learners.
     cluster_id: the id of the cluster, which a restore or a recovery changes.
     identity: a random id of the cluster, which a restore or a recovery keeps. It is "" below feature level 3, and until
     the node has applied the entry that sets it.

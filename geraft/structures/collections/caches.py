@@ -288,12 +288,12 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         pages = store.cache("pages", maxsize=10_000)
         pages.set("/", "<h1>...", ttl_seconds=60)
 
-    When a new key is added to a cache of maxsize items, the oldest 1 / cull_frequency of the items are dropped; a
-    cull_frequency of 0 drops all. maxsize 0 means no limit. Each write applies the limits of its own caller, so pass
-    the same limits everywhere. Reading an item does not extend its life.
+    The cache holds at most `maxsize` items; 0 means no limit. Adding a key to a full cache drops the oldest items: a
+    third of them with cull_frequency=3, half with 2, and all with 0. Each write uses the limits of its own Cache
+    object, so pass the same limits in all processes. Reading an item does not extend its life.
 
-    A time to live also runs during an outage, by the wall clocks of a majority. Items expire early if these clocks are
-    set forward.
+    An item's time to live keeps running while the cluster is down, because it is measured by the system clocks of a
+    majority of the nodes. Items expire early if these clocks are set forward.
     """
 
     kind = "cache"

@@ -36,8 +36,9 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         accounts.incr("ann", 5)
 
     Keys and values may have any type that replicated objects support. Returned values are copies: to change one, set it
-    again. `d[key] += 1` is a read followed by a write, so an update of another caller in between is lost; incr,
-    compare_and_set and Structures.transact are atomic. Items are ordered by the time at which their keys were added.
+    again. `d[key] += 1` is a read followed by a write, so it can overwrite another caller's update. Use incr(),
+    compare_and_set() or Structures.transact(), which are atomic. Items are ordered by the time at which their keys were
+    added.
     """
 
     kind = "dict"
@@ -203,8 +204,8 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         The iterator returns the newest value of each changed key; intermediate values may be skipped. A watch costs an
         occasional query, and memory for a copy of the watched items.
 
-        A watch that starts with `after` keeps no such copy. It may repeat the last changes, but never misses a change
-        silently: if too much has changed in the meantime, its first item is a FellBehind.
+        A watch that starts with `after` keeps no copy of the items. It may repeat the last changes, but never misses a
+        change silently: if too much has changed in the meantime, its first item is a FellBehind.
         """
 
         if not isinstance(prefix, str | bytes | None):

@@ -21,7 +21,7 @@ REFRESH_SECONDS = 1.0
 @register_type(name="geraft.Flag")
 @dataclass(frozen=True)
 class Flag:
-    """A feature flag. It is on for the listed `subjects`, and for the fraction `share` (0 to 1) of all
+    """A feature flag. It is on for the listed `subjects`, such as users, and for the fraction `share` (0 to 1) of all
     other subjects.
     """
 
@@ -29,7 +29,7 @@ class Flag:
     subjects: frozenset[Any] = frozenset()
 
     def is_on(self, name: str, subject: Any) -> bool:
-        """Return whether the flag is on for the subject. The answer is stable: a growing share only adds subjects."""
+        """Return whether the flag is on for the subject. Raising `share` never turns the flag off for a subject."""
         if self.share >= 1 or subject in self.subjects:
             return True
         if self.share <= 0 or subject is None:
@@ -45,8 +45,8 @@ class Flags:
         flags.set("new-search", share=0.1, subjects=["ann"])
         if flags.is_on("new-search", user.name): ...
 
-    Keep the object: it reads from its own memory, and queries its node at most once a second. The flags are stored as a
-    dict of the same name, with one Flag for each key.
+    Create the Flags object once and reuse it. It caches the flags, and queries its node at most once every
+    refresh_seconds. The flags are stored as a dict of the same name, with one Flag for each key.
     """
 
     def __init__(self, store: DictCommands, name: str, *, refresh_seconds: float = REFRESH_SECONDS) -> None:

@@ -258,7 +258,7 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         return default
 
     def setdefault(self, member: T, score: Any = 0, /) -> Any:
-        """Return the score of the member; a missing one is added with the given score. One log entry."""
+        """Add the member with the given score if it is missing, and return the member's score. The call is atomic."""
         return call_store(self.store.sorted_set_default, self.name, checked_key(member), score)
 
     def update(self, other: Any = (), /, **others: Any) -> None:

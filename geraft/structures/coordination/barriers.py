@@ -145,7 +145,7 @@ class DoubleBarrier(ClaimHandle):
         return self._take(deadline_after(timeout_seconds))
 
     def release(self, timeout_seconds: float | None = None) -> None:
-        """Finish, and block until all others have finished, for at most timeout_seconds.
+        """Leave the barrier, and block until all other parties have left, for at most timeout_seconds.
 
         Raises LeaseLost if the claim lease of this process had ended before.
         """

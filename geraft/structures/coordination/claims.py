@@ -49,8 +49,8 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     retakes_lost_place: ClassVar[bool] = True
     """Whether a waiting caller queues again if the claim lease of its waiting claim has expired."""
     may_read_stale: ClassVar[bool] = False
-    """Whether this structure uses stale reads if its Structures object does. In a stale read, a held lock could seem
-    free."""
+    """Whether this kind of structure allows the consistency "stale". Locks do not, because a held lock could seem free
+    in a stale read."""
     not_held: ClassVar[str] = ""
     """The error message for a release() without a held claim, if the corresponding class in `threading` defines one."""
     limit = 0
@@ -62,8 +62,8 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
     @property
     def token(self) -> Token:
-        """The fencing token of the caller's claim lease. Raises LeaseLost if the claim lease may have ended, like
-        check."""
+        """The fencing token of the caller's claim lease. Raises LeaseLost if the claim lease may have ended, as check()
+        does."""
         lease = self._lease()
         lease.check()
         assert lease.token is not None
@@ -79,7 +79,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         """Raises LeaseLost if the claim lease may have ended, and RuntimeError if the caller holds nothing. Does not
         block.
 
-        In long work, call it before each step that must not run concurrently with another holder.
+        During a long task, call this method before each step that must not run concurrently with another holder.
         """
         self._lease().check()
 
@@ -90,9 +90,9 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     def release(self) -> None:
         """Release the claim that this thread acquired last.
 
-        If this thread holds none, a claim of another thread of the process is released, except for an RLock. Raises
-        RuntimeError if no claim is held, and LeaseLost if the claim lease had already ended. The claim is released even
-        if a signal handler raises during the call, for example at a time limit.
+        If this thread holds no claim, the method releases a claim of another thread of the process. An RLock does not
+        allow that. Raises RuntimeError if no claim is held, and LeaseLost if the claim lease had already ended. The
+        claim is released even if a signal handler raises during the call, for example at a time limit.
         """
         lease: Lease | None = None
         depth: int | None = None

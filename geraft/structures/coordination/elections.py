@@ -55,8 +55,8 @@ class Election(_Named):
         election = store.election("main", "host-1")
         election.run(lead)  # blocks until elected, calls lead(), and resigns when it returns
 
-    The default candidate is host name and process id. Leadership can be lost like a Lock: `lost`, `check` and `token`
-    work as they do there.
+    By default, a candidate is identified by its host name and process id. An elected candidate can lose its leadership
+    in the same way as a holder can lose a Lock. See Lock for `lost`, `check` and `token`.
     """
 
     kind = "election"
@@ -88,7 +88,7 @@ class Election(_Named):
         return Leader(about, datetime.fromtimestamp(since, UTC), Token(generation, number))
 
     def contenders(self) -> list[Any]:
-        """Return the leader, then the waiting candidates, the next one first."""
+        """Return the leader, followed by the waiting candidates in the order in which they will lead."""
         leaders = [about for about, *_ in call_store(self.store.claim_holders, self.kind, self.name)]
         return leaders + call_store(self.store.claim_waiting, self.kind, self.name)
 
@@ -99,7 +99,8 @@ class Party(_Named):
         with store.party("workers", "host-3") as workers:
             share = len(workers)
 
-    The default member is host name and process id; it may be any value that is useful to others, such as an address.
+    member: the value under which this process is listed, such as its address. The default is its host name and process
+    id.
     """
 
     kind = "party"

@@ -45,8 +45,8 @@ END_AGAIN_SECONDS = 0.5
 class Token(NamedTuple):
     """A fencing token: each later holder of the same lock or message gets a higher token.
 
-    A storage system that refuses tokens lower than the highest it has seen is safe from a holder that does not know yet
-    that its claim lease has ended.
+    A process may lose its lock without noticing, for example during a long pause. To protect another system from such a
+    process, send the token with each write. Let that system refuse any token lower than the highest it has seen.
     """
 
     generation: int

@@ -76,8 +76,9 @@ class RateLimiter(StructureHandle[LimiterCommands]):
         mails.acquire()              # blocks until it is allowed
         if mails.acquire(blocking=False, key=customer): ...
 
-    Token bucket, implemented as the generic cell rate algorithm: after a pause, `limit` calls are allowed at once, and
-    then one call every seconds / limit. Each `key` that is passed to acquire() has a separate allowance.
+    After an idle period, `limit` calls are allowed at once. Further calls are spaced `seconds / limit` seconds apart.
+    This is a token bucket, implemented as the generic cell rate algorithm. Each `key` that is passed to acquire() has a
+    separate allowance.
     """
 
     kind = "rate limiter"

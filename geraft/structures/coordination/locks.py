@@ -24,10 +24,10 @@ class Lock(ClaimHandle):
     A holder treats its claim lease as valid for 82% of lease_seconds, counted from the moment before it sent the
     request. This margin tolerates clocks whose speeds differ by 10%.
 
-    A with block releases the lock wherever an exception interrupts it: Ctrl-C, gevent.Timeout, or the time limit of a
-    task queue. Without a block, the caller has to handle exceptions just after acquire() and just before release(). If
-    an exception interrupts a waiting call, the call first waits for up to a second until the cluster has released any
-    claim that the call got, and then raises the exception.
+    A `with` block releases the lock no matter when an exception interrupts it, such as Ctrl-C, gevent.Timeout or the
+    time limit of a task queue. Without a `with` block, your code has to handle exceptions that arrive just after
+    acquire() and just before release(). An interrupted acquire() may already have been granted the lock. It waits for
+    up to a second to release the lock, and then raises the exception.
     """
 
     kind = "lock"
@@ -56,7 +56,7 @@ class RLock(Lock):
     """A reentrant lock with the interface of threading.RLock: the thread or greenlet that holds it may acquire it
     again.
 
-    It is the same lock as store.lock of the same name.
+    store.rlock(name) and store.lock(name) refer to the same lock.
     """
 
     thread_bound = True
@@ -162,8 +162,9 @@ class RWLock:
         with lock.writer:
             ...
 
-    Both sides have the interface of Lock. Waiters are served in FIFO order, so a steady stream of readers does not
-    starve writers. A thread that holds the read side must release it before it acquires the write side.
+    `reader` and `writer` both have the interface of Lock. Waiters are served in FIFO order, so a steady stream of
+    readers does not starve writers. A thread that holds the read side must release it before it acquires the write
+    side.
     """
 
     def __init__(self, store: ClaimCommands, name: str, *, lease_seconds: float = LEASE_SECONDS) -> None:

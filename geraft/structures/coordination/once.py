@@ -255,17 +255,17 @@ class Once(StructureHandle[OnceCommands]):
     missed: what happens to slots that no process could take in time. "skip" runs the last missed slot if it is at most
     late_seconds old, "latest" runs the last missed slot however old it is, and "all" runs every missed slot.
 
-    Each slot is taken once. If its process dies, the job has run in part or not at all: with again=True another process
-    repeats it, otherwise it is listed in slots().unfinished. If the job raises, SystemExit included, the error is
-    logged, and the slot counts as finished.
+    Only one process takes each slot (scheduled time). If that process dies, the job has run in part or not at all. With
+    again=True, another process then repeats the job. Otherwise the slot is listed in slots().unfinished. If the job
+    raises, SystemExit included, the error is logged, and the slot counts as finished.
 
     Without a schedule, an external scheduler supplies the times: see `at`.
 
-    The first slot is the first one after the job was registered. time_zone is UTC by default, and all machines need the
-    same time zone data. When clocks are set back in autumn, a job at a fixed time of day runs in the first of the two
-    equal hours, while `*/20 * * * *` and the like run in both. A time that is skipped in spring runs at the end of the
-    gap. If a majority of the nodes had wrong clocks that are then corrected, the job continues by the correct time, and
-    no slot is repeated.
+    A job first runs at the next scheduled time after its registration. time_zone is UTC by default, and all machines
+    need the same time zone data. When daylight saving time ends, one hour occurs twice. A job with a fixed time of day
+    runs only in the first of these hours, while a schedule such as `*/20 * * * *` runs in both. When daylight saving
+    time begins, a job in the skipped hour runs at the end of that hour. If a majority of the nodes had wrong clocks
+    that are then corrected, the job continues by the correct time, and no slot is repeated.
     """
 
     kind = "once"

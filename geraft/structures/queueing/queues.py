@@ -86,7 +86,8 @@ class Message(LeasedItem, Generic[T]):
         """Whether the message is released when this object is deleted, even if its value was already read.
 
         If True, this process keeps the message during a cluster outage of any length, just like a message in a `with`
-        block. With a single voter, an outage that outlasts the claim lease ends it.
+        block. In a cluster with a single voter, however, the process loses the message if the outage is longer than the
+        claim lease.
         """
         return self._ends_with_object
 
@@ -208,7 +209,8 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
             carry_out(job.value)
 
     Delivery is at least once: if a worker dies, or its block raises, the message is delivered again. So make the work
-    idempotent, or store the fencing token of the message with its results.
+    safe to repeat, or store the message's `token` with the results. That fencing token is higher for each later
+    delivery.
 
     maxsize: the maximum number of messages, as in queue.Queue.
     attempts_max: the number of unacknowledged deliveries after which a message becomes a dead letter; 0 for no limit.
@@ -320,7 +322,9 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         return 0 < self.maxsize <= self.qsize()
 
     def task_done(self) -> None:
-        """Report a message received with `get` as processed, for `join`. Raises ValueError if there is none.
+        """Report that a message from get() is processed, so that join() can return.
+
+        Raises ValueError if no such message is outstanding.
 
         If a worker dies before this call, `join` blocks until an hour after the last `get`. Messages from take() do not
         have this problem.
@@ -350,8 +354,8 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     def take_many(self, count: int, block: bool = True, timeout: float | None = None) -> list[Message[T]]:
         """Take up to `count` messages in one log entry, each under its own claim lease.
 
-        Returns fewer if their values exceed 4 MiB. Waits for the first one for at most `timeout` seconds. Raises
-        queue.Empty.
+        Returns fewer messages if their values together exceed 4 MiB. Waits for the first message for at most `timeout`
+        seconds. Raises queue.Empty.
         """
         return self._take(_deadline(block, timeout), count)
 
@@ -393,7 +397,7 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         return Sizes(*call_store(self.store.queue_sizes, self.name))
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
-        """Iterate over the messages that were taken too often."""
+        """Iterate over the dead letters: the messages that have used up their attempts_max deliveries."""
         read = read_pages(lambda *place: call_store(self.store.queue_dead, self.name, *place), lambda one: one[0])
         return (DeadLetter(*one) for one in read)
 

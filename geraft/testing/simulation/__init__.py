@@ -1,4 +1,4 @@
-"""A whole cluster in one process on virtual time. One seed decides everything, and replays it exactly.
+"""A whole cluster in one process on virtual time. The same random seed always produces the same run.
 
     Simulation(seed=1, nodes=3, seconds=20.0).run()
 

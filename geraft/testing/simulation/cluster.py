@@ -124,19 +124,19 @@ class SimulationFailed(AssertionError):
 class Simulation(World):
     """A cluster in virtual time, which suffers faults for a while and must then recover.
 
-    nodes: the number of servers.
+    nodes: the number of nodes.
     seconds: the length of the period with faults.
     quiescent: whether the nodes belong to one group among many, and quiesce when idle.
     resting: the earlier name of `quiescent`.
     followers_read: whether followers answer linearizable reads themselves and get commit notices, as real nodes do. Off
     by default, so that older seeds replay unchanged.
     own_disks: whether the apps keep their state on disks of their own, as a DiskRaftApp does.
-    state_checks: whether the servers compare their states, as real nodes do. Off by default, because state checks would
+    state_checks: whether the nodes compare their states, as real nodes do. Off by default, because state checks would
     add entries to the logs of older seeds.
     clock_jumps: whether wall clocks leap by hours or years for some seconds.
     faults: the kinds of faults that occur, and their frequency. By default the seed decides.
-    app_factory: creates your state machine on each server at each start: a SimpleRaftApp, a ReplicatedObject, or a
-    DiskRaftApp in an empty directory. The state machine must produce the same replies and states on all servers, across
+    app_factory: creates your state machine on each node at each start: a SimpleRaftApp, a ReplicatedObject, or a
+    DiskRaftApp in an empty directory. The state machine must produce the same replies and states on all nodes, across
     restarts and snapshots.
     commands: the commands for your state machine, of which each write carries one. It may also be a function that makes
     a command from a random.Random. geraft.testing.objects.record creates commands from method calls.

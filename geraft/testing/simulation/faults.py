@@ -13,11 +13,11 @@ class Faults:
     per_second: the average number of faults per second, 0 for none.
     app_errors: the app raises an exception, and gets the same command again.
     snapshots: a caller requests a snapshot, which the app creates by a fold.
-    tunings: the election timeout changes on single servers.
-    members: servers join and leave. Two spare servers with empty log stores stand by. In the end all servers are
+    tunings: the election timeout changes on single nodes.
+    members: nodes join and leave. Two spare nodes with empty log stores stand by. In the end all nodes are
     members.
     storms: planned sequences of faults cause situations that single faults cause too rarely. For example, each new
-    leader crashes, a server is cut off again and again, or messages are held back and delivered out of order.
+    leader crashes, a node is cut off again and again, or messages are held back and delivered out of order.
     clock_drift: the fraction by which a clock may run faster or slower than true time. If two clocks may differ by more
     than Settings.clock_drift_max allows, `lease` reads are not required to be fresh.
     """
