@@ -122,7 +122,8 @@ def answer_to(error: BaseException) -> Answer | None:
     """Return the HTTP answer for an error; None if the error is a bug in the program.
 
     The status tells the client what happened:
-    - 503 with Retry-After: nothing happened, so browsers, clients and load balancers may retry.
+    - 503 with Retry-After: the failed call changed nothing, so browsers, clients and load balancers may retry. Earlier
+    writes of the same request to structures or objects are not undone.
     - 504: the operation may have happened.
     - 409: the application refused the operation (the answer has its message), the operation conflicted with other
     writers, or the request committed a transaction of geraft.db before it failed.

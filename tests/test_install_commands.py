@@ -65,7 +65,7 @@ def test_no_command_asks_a_package_index_for_geraft() -> None:
         settings.read(path)
         extras += "\n" + "\n".join(dict(settings).get("options.extras_require", {}).values())
         required += "\n" + settings["options"]["install_requires"]
-    ours = {*re.findall(r"^[\w.-]+", f"{required}\n{extras}", re.MULTILINE)}
+    ours = {*re.findall(r"^[\w.-]+", f"{required}\n{extras}", re.MULTILINE), "pip"}
     for command, name in COMMANDS.items():
         for package in named_packages(command):
             project = re.split(r"[^\w.-]", package)[0]
@@ -131,7 +131,8 @@ IN_A_PLUGIN = commands_in("geraft/cli/plugins.py", "docs/plugins.md")
 IN_A_CLONE = [
     command
     for command in COMMANDS
-    if command not in IN_DOCKERFILE + IN_A_PLUGIN and not {*shlex.split(command)[2:]} <= {*named_packages(command)}
+    if command not in IN_DOCKERFILE + IN_A_PLUGIN
+    and not {*shlex.split(command)[2:]} <= {"--upgrade", *named_packages(command)}
 ]
 
 

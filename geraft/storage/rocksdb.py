@@ -80,8 +80,9 @@ WAL_HEAD_BYTES: Final = 7
 
 
 class RocksdbStorage(DiskStorage):
-    """A durable log store in a RocksDB of its own, which is created if necessary. Needs `pip install
-    rocksdict~=0.3.29`.
+    """A durable log store in a RocksDB of its own, which is created if necessary.
+
+    This class is experimental, and needs `pip install rocksdict~=0.3.29`.
 
     An flock on PATH.lock ensures that only one process uses the log store, so use a local file system. To copy a log
     store, close it first.

@@ -148,12 +148,12 @@ class Document:
         for owner in (each for each in reversed(definition.ancestry) if each.name not in self.opaque):
             for name, member in owner.members.items():
                 found[name] = member, member.doc or (found[name][1] if name in found else "")
-        hidden = {each.members[name] for each in definition.ancestry for name in self.hidden.get(each.name, [])}
+        hidden = {each.members[name].name for each in definition.ancestry for name in self.hidden.get(each.name, [])}
         is_enum = any(base.endswith("Enum") for base in definition.bases)
         return {
             name: (member, doc)
             for name, (member, doc) in found.items()
-            if member.is_public and member not in hidden
+            if member.is_public and member.name not in hidden
             if doc or name in definition.fields or (is_enum and member.value)
         }
 

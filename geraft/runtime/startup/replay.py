@@ -1,7 +1,8 @@
 """The replay at the start of a node: it applies entries again that it has applied before, if its app asks for that.
 
 These entries are known to be committed, so the replay needs no leader. It runs before the node contacts other members
-or writes to its store. So a start with an app that rejects its replay fails, and changes nothing.
+or writes to its store. So a start with an app that rejects its replay fails, and changes nothing. Only a replay
+that takes longer than a few seconds continues after the start (docs/hazards.md).
 """
 
 from __future__ import annotations
