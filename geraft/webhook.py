@@ -1,4 +1,4 @@
-"""Webhook: posts all committed and applied commands to a URL, from the node that leads."""
+"""Webhook: posts all committed and applied commands to a URL, from the leader."""
 
 from __future__ import annotations
 
@@ -45,30 +45,31 @@ Each pause is a random fraction of a limit. The limit starts at RETRY_SECONDS an
 value.
 """
 LOOK_SECONDS = 0.25
-"""Interval at which the webhook checks whether this node leads."""
+"""Interval at which the webhook checks whether its node is the leader."""
 
 
 class Webhook:
     """Posts every committed and applied command to a URL, as JSON: in order, and each at least once.
 
-    Leaves out the commands of geraft.db.
+    Changes to the SQLite databases of geraft.db are not posted.
 
         with geraft.open("n1", Bank, id="n1", members={...}) as bank, Webhook(bank.node, "https://example.org/hook"):
 
     Create a Webhook on every node and in every process. Only the process that runs the leader sends requests. The
-    webhook's position in the log is part of the replicated state, so the next leader continues there, and may repeat
-    the last requests. A response with HTTP status 2xx confirms the delivery. Otherwise the request is retried with
-    pauses that grow from half a second to a minute, and later commands wait.
+    cluster stores how far in the log the webhook has got. A new leader continues from that position, and may repeat the
+    last requests. A response with HTTP status 2xx confirms the delivery. Otherwise the request is retried with pauses
+    that grow from half a second to a minute, and later commands wait.
 
     url: the http or https URL to post to.
     secret: the key with which each request is signed. The receiver verifies the signature with is_genuine().
-    name: the name of the feed that stores the position. Use one name per URL.
+    name: the name of the feed in which the cluster stores the webhook's progress. Use one name per URL.
     timeout_seconds: the time limit of each request.
     new_after: the log index after which a new webhook begins. By default it begins with the next command.
     context: the SSL context for https. The default trusts the certificate authorities of the system.
 
-    In the JSON body, the item for a command has the key "text" if the command can be described, "result_base64" if the
-    app's reply is known, and "error" if the app refused the command.
+    The JSON body has one item for each command, and three keys of an item are optional. "text" is present if geraft can
+    show the command as readable text. "result_base64" is present if the state machine's reply is known. "error" is
+    present if the state machine refused the command.
     """
 
     def __init__(
@@ -99,7 +100,7 @@ class Webhook:
         self._closed = threading.Event()
         self._feed: Feed | None = None
         self.error = ""
-        """Why the last request was not accepted, "" if it was."""
+        """The reason why the last HTTP request failed, or "" if it succeeded."""
         self._thread = daemon_thread(self._run, name=f"geraft {name}")
         self._thread.start()
 
@@ -249,7 +250,9 @@ def _record(item: FeedItem) -> dict[str, Any]:
 
 
 def signature(secret: str, body: bytes, unix_seconds: int) -> str:
-    """Return the value of the header SIGNATURE, with the HMAC-SHA256 of "SECONDS.BODY"."""
+    """Return the value for the HTTP header `Geraft-Signature`. It contains the HMAC-SHA256 of unix_seconds and `body`,
+    joined by a dot.
+    """
     digest = hmac.new(secret.encode(), b"%d." % unix_seconds + body, hashlib.sha256).hexdigest()
     return f"t={unix_seconds},v1={digest}"
 
@@ -257,7 +260,7 @@ def signature(secret: str, body: bytes, unix_seconds: int) -> str:
 def is_genuine(secret: str, header: str, body: bytes, *, max_age_seconds: float = 300.0) -> bool:
     """Return whether a received request was signed with the secret within the last max_age_seconds.
 
-    header: the value of the header SIGNATURE.
+    header: the value of the HTTP header `Geraft-Signature`.
     body: the request body exactly as received. Do not decode and re-encode the JSON.
     """
     time_part = header.partition(",")[0].removeprefix("t=")

@@ -3,8 +3,8 @@
     store = geraft.open("n1", Structures, members={...})
     connection = geraft.db.connect(store)
 
-SQL runs in the caller's process, and the database pages that a transaction has changed go through the log. The internal
-package geraft.pages stores them on the nodes.
+SQL runs in the caller's process. The log replicates the database pages (blocks of the SQLite file) that a transaction
+has changed. The internal package geraft.pages stores them on the nodes.
 
 connection  Connection: transactions, and what happens after an exception
 state       the states of a connection, with their transitions
@@ -84,12 +84,12 @@ def connect(store: Any, name: str = "default", *, factory: type[Connection] = Co
 
     store: the result of geraft.open(directory, Structures), or its node.
     name: the name of the database, 1 to 64 ASCII letters, digits, _ or -.
-    timeout: how many seconds a writer waits for the write lease; 30 by default.
+    timeout: how many seconds a transaction waits for its turn to write; 30 by default.
     consistency: how current reads are (docs/consistency.md). With "linearizable" (the default), a read sees every
     commit that was acknowledged before the read began. "lease" gives the same guarantee, usually without a network
     round trip, as long as clocks drift by less than Config.clock_drift_max. With "request", a read sees the commits
-    that were acknowledged before its web request (see begin_request). With "stale", a read sees this machine's copy,
-    and contacts no other process. Each read sees the commits of its own process.
+    that were acknowledged before the current web request began (see begin_request). With "stale", a read sees this
+    machine's copy, and contacts no other process. Each read sees the commits of its own process.
     idle_seconds: a transaction is aborted if it runs no statement for this number of seconds; 60 by default, None for
     no limit.
     overlap: with True, a write transaction begins as soon as the previous commit is in the leader's log, before a
@@ -98,7 +98,7 @@ def connect(store: Any, name: str = "default", *, factory: type[Connection] = Co
     detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: the same as in
     sqlite3.connect.
 
-    Raises ConfigError. Statements raise the errors of sqlite3 and of geraft.db.errors.
+    Raises ConfigError for invalid arguments. Statements raise the errors of sqlite3 and of geraft.db.errors.
     """
     return factory(store, name, **options)
 

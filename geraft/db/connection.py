@@ -94,18 +94,19 @@ class _StoreReplaced(Unavailable):
 class Connection(SqliteConnection):
     """A connection to a replicated database, with the interface of sqlite3.Connection. See geraft.db.connect.
 
-    SQLite writes into database pages that only this connection sees. The statement that ends a transaction then sends
-    these database pages to the cluster, and returns once a majority has stored them.
+    During a transaction, the changed database pages (blocks of the SQLite file) are visible only to this connection.
+    The statement that ends a transaction then sends these database pages to the cluster, and returns once a majority
+    has stored them.
 
     Differences from sqlite3, besides those in docs/database.md:
 
     - If a user-defined function raises an exception, that exception is the __cause__ of the OperationalError.
     - The callback of set_trace_callback() does not receive the statements that triggers run.
     - The source of backup() must have no uncommitted changes.
-    - A backup to a connection of this class runs in one step.
+    - If the target of backup() is a connection of this class, all data is copied in one step.
     - A sqlite3.Connection may be the target of a backup. To copy a plain SQLite database into the cluster, use
       geraft.db.import_file().
-    - interrupt() has no effect on a statement that waits for the write lease.
+    - interrupt() has no effect on a statement that is waiting for its turn to write.
     - A signal handler can't use a connection that is running a statement, but may read through another connection.
     """
 

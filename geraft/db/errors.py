@@ -19,8 +19,9 @@ class ClusterError(sqlite3.OperationalError):
 
 
 class Unavailable(ClusterError, NothingHappened):
-    """The cluster did not answer, or the node of this machine can't provide the database pages. Nothing was
-    committed."""
+    """The cluster did not answer, or the node of this machine can't provide the content of the database. Nothing was
+    committed.
+    """
 
 
 class Locked(ClusterError, NothingHappened):
@@ -46,7 +47,8 @@ class Full(ClusterError, DiskFull):
 
 
 class TransactionAborted(ClusterError, NothingHappened):
-    """The transaction was interrupted, was idle for too long, or lost its write lease. Nothing of it was committed.
+    """The transaction was interrupted, was idle for too long, or lost its write lease (its turn to write). Nothing of
+    it was committed.
 
     Each further statement raises this error until the program rolls back.
     """

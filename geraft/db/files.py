@@ -56,37 +56,42 @@ def import_file(
     timeout: float = 30.0,
     on_progress: OnProgress | None = None,
 ) -> int:
-    """Make the database a copy of an SQLite file, in one transaction. Return its size in bytes.
+    """Import an SQLite file as the whole content of the database, in one transaction. Return the database's size in
+    bytes.
 
     store, name, timeout: the same as for connect().
     replace: allow the import to overwrite a database that already has tables.
-    rewrite_decimals: an older SQLite may have rounded a decimal number to a different float than geraft's SQLite does,
-    so that queries do not find the value. Pass True to correct such values in decimal and numeric columns. Otherwise
-    they cause a UserWarning.
+    rewrite_decimals: SQLite stores decimal numbers as floats, and an older version may have rounded them differently
+    from the version that geraft uses. A query for such a number then misses the row. Pass True to correct such values
+    in decimal and numeric columns. Otherwise they cause a UserWarning.
     on_progress: a callback that receives the stages "reading", "checking", "converting" (only if the database page size
     is not 4096), "preparing" and "sending".
 
     The file is not changed, and other processes may use it meanwhile. It is first copied to the temporary directory,
-    and checked there. Indexes on expressions are rebuilt in the copy if geraft's SQLite computes other values for them.
+    and checked there. An index on an expression is rebuilt in the copy if geraft's version of SQLite computes different
+    values for the expression.
 
-    Besides the errors of a commit, the function raises these errors before it writes anything:
+    The import can fail with the same errors as any commit. It can also raise the following errors before it writes
+    anything:
 
     - OSError if the file is missing.
-    - sqlite3.DatabaseError if the file is damaged or is not a database, or if rewritten decimals would violate a unique
-      constraint.
+    - sqlite3.DatabaseError if the file is damaged or is not a database, or if the corrections of rewrite_decimals would
+      violate a unique constraint.
     - `Refused` if the target database has tables and `replace` is false.
     - geraft.db.Full if this machine or a majority of the voters has too little disk space. This check precedes the
       copying of the file.
 
-    If the schema uses functions or collations that your program defines, the check for damage is weaker. Such a file
-    must already have a database page size of 4096, because geraft can't convert it. Converting other files needs space
-    for a second copy in the temporary directory. The free space of the nodes is then checked after the conversion.
+    geraft converts a file whose database page size is not 4096 bytes. The conversion needs space for a second copy in
+    the temporary directory, and the nodes' free disk space is checked only afterwards. geraft can't convert a file
+    whose schema uses functions or collations that your program defines. Such a file must already have the right
+    database page size, and it is checked less thoroughly for corruption.
 
-    Memory use does not grow with the file. The database pages are buffered in the node's directory until the commit.
-    Every node then stores them in its log and its page store, and in a small cluster also in its snapshots.
+    Memory use does not grow with the file. The imported data is buffered in the node's data directory until the commit.
+    Every node then stores the data both in its log and in its database files. In a cluster of one or two voters, the
+    snapshots also contain the data.
 
-    The database keeps the text encoding of the file. If `replace` changes the encoding, open connections raise
-    OperationalError until they are reopened.
+    The database keeps the text encoding of the file. If the import replaces a database that had a different encoding,
+    open connections raise OperationalError until they are reopened.
     """
     report = on_progress or _ignore
     with closing(Connection(store, name, timeout=timeout)) as connection:
@@ -122,15 +127,17 @@ def export_file(
     consistency: Literal["linearizable", "stale"] = "linearizable",
     on_progress: OnProgress | None = None,
 ) -> int:
-    """Write one version of the database to a plain SQLite file, without blocking writers. Return its size in bytes.
+    """Write a consistent copy of the database to a plain SQLite file, without blocking writers. Return the file's size
+    in bytes.
 
     store, name, consistency: the same as for connect().
     on_progress: a callback that receives the stage "writing".
 
     The file appears once it is complete and synced, and only its owner can read it.
 
-    Raises FileExistsError if the path exists and `overwrite` is false, or if the path names a file of a node. Raises
-    Refused if nothing was ever written to the database. Also raises the errors of a read.
+    Raises FileExistsError if the path exists and `overwrite` is false, or if the path points to one of a node's own
+    files. Raises Refused if nothing was ever written to the database. The export can also fail with the same errors as
+    any read of the database.
     """
     report = on_progress or _ignore
     target = os.path.abspath(path)
@@ -153,12 +160,12 @@ def export_file(
 
 
 def drop(store: Any, name: str, *, timeout: float = 30.0) -> None:
-    """Delete a database on all nodes, in one transaction. Open connections see an empty database afterwards,
-    but must be reopened if its text encoding was not UTF-8.
+    """Delete a database on all nodes, in one transaction. Open connections see an empty database afterwards. If the
+    deleted database had a text encoding other than UTF-8, you must reopen them.
 
     store, name, timeout: the same as for connect().
 
-    Raises Refused if there is no such database. Also raises the errors of a commit.
+    Raises Refused if there is no such database. The call can also fail with the same errors as any commit.
     """
     with closing(Connection(store, name, timeout=timeout)) as connection, closing(apsw.Connection("")) as empty:
         connection.execute("BEGIN")

@@ -39,15 +39,17 @@ MAJORITY_SECONDS = 300.0
 
 @contextmanager
 def migration_lock(connection: Any, timeout: float = 3600.0) -> Iterator[None]:
-    """Hold the cluster's lock for the migrations of a database. Enter the block before you read the applied migrations.
+    """Hold a cluster-wide lock, so that only one process at a time migrates the database. Enter the `with` block before
+    you check which migrations have been applied.
 
     connection: a connection of geraft.db or SQLAlchemy that has no open write transaction. For a connection to any
     other database, the block does nothing.
     timeout: how many seconds to wait for the migrations of other processes. After that time, the call raises Locked.
-    The wait for a majority of the members ends after five minutes at the latest, with Unavailable.
+    Before it asks for the lock, the call waits for a majority of the members, for at most five minutes. It raises
+    Unavailable if no majority answers.
 
-    If another process takes the lock over, each commit of this process to the database raises TransactionAborted until
-    the block ends. Blocks of one thread may be nested.
+    This process may lose the lock to another process, for example during a long pause. From then until the `with` block
+    ends, each of its commits to the database raises TransactionAborted. A thread may nest migration_lock() blocks.
     """
     driver = getattr(getattr(connection, "connection", None), "dbapi_connection", connection)
     if not hasattr(driver, "cursor") or getattr(driver, "_lease", None):

@@ -2,13 +2,15 @@
 
 The database has two tables:
 
-- `files` has one row for each random id. A row without a name is called loose: its upload has not finished, or its file
-was deleted or replaced. The timestamp of a loose row is the time of its last chunk, or 0 for a deleted or replaced
-file.
-- `chunks` has the content, by id and position of the first byte. A chunk never changes, and an id is never used again.
+- `files` has one row for each upload, with a random id. The row has no file name if the upload is unfinished, or if the
+  file was deleted or replaced. Such a row is called loose. Its timestamp is the time when the last piece of content was
+  written, or 0 for a deleted or replaced file.
+- `chunks` has the content in pieces. Each chunk is identified by the upload's id and its byte offset in the file. A
+  chunk never changes, and an id is never used again.
 
-A single transaction publishes a file by giving its row a name. Cleanups remove only the chunks of rows without a name.
-So a cleanup never damages a published file, even if the outcome of the publishing commit is unknown to its caller.
+An uploaded file becomes visible in a single transaction, which writes the file name into its row of the table `files`.
+When geraft cleans up, it removes only content whose row has no file name. So a cleanup never damages a visible file,
+even if the uploading process never learned whether its transaction was committed.
 """
 
 import io
@@ -30,9 +32,11 @@ from geraft.db.upload_names import STEP_BYTES_MAX, fits
 BYTES_MAX = 100 * 2**20
 """Default size limit of a file."""
 CHUNK_BYTES = 512 * 2**10
-"""Maximum size of a chunk. Its transaction fits into one command."""
+"""Maximum size of the pieces (chunks) in which a file is stored. The transaction that writes one chunk fits into a
+single command in the log.
+"""
 ABANDONED_SECONDS = 3600.0
-"""Time without a new chunk after which an unfinished upload may be removed."""
+"""An unfinished upload may be removed when it has stored no new data for this number of seconds."""
 _FILES = "CREATE TABLE IF NOT EXISTS files (id TEXT PRIMARY KEY, name TEXT UNIQUE, size INTEGER, time REAL)"
 _CHUNKS = "CREATE TABLE IF NOT EXISTS chunks (id TEXT, start INTEGER, data BLOB, PRIMARY KEY (id, start))"
 _BEGIN_WRITING = "BEGIN IMMEDIATE", _FILES, _CHUNKS
@@ -45,7 +49,7 @@ Rename = abc.Callable[[str], str] | None
 def clean_name(name: str, error: type[Exception] = ValueError, *, is_file: bool = False) -> str:
     """Normalise a relative path. Raises `error` if the name is not a valid relative path.
 
-    is_file: whether to reject the root directory too, whose normal form is ".".
+    is_file: if True, a name that normalises to "." (the root directory) is also invalid.
     """
     cleaned = os.path.normpath(name)
     if len(cleaned) > 1024 or re.search(r"^/|^\.\.(/|\Z)|[\0\ud800-\udfff]", cleaned) or (is_file and cleaned == "."):
@@ -54,14 +58,16 @@ def clean_name(name: str, error: type[Exception] = ValueError, *, is_file: bool 
 
 
 class Uploads:
-    """The files of one database. Safe in any thread, and after a fork. Each read sees all earlier commits.
+    """The uploaded files that are stored in one database. You can use the object in any thread, and after a fork. Each
+    read sees all earlier commits.
 
     node: the result of geraft.open(directory, Structures), or its node. With None or a MemoryCluster, the files are in
     the memory of this process, for tests.
     bytes_max: the size limit of a file, as a number or as text such as "100 MiB".
     consistency: "linearizable" or "lease", as for geraft.db.connect.
 
-    Methods raise ValueError for an invalid name, and the errors of geraft.db. Use `Upload` to read a file.
+    Methods raise ValueError for an invalid file name. They may also raise the errors of geraft.db. Use `Upload` to read
+    a file.
     """
 
     def __init__(
@@ -82,33 +88,38 @@ class Uploads:
         return bool(self._select(_EXISTS, clean_name(name)))
 
     def listdir(self, path: str) -> tuple[list[str], list[str]]:
-        """Return the sorted names of the directories and of the files in a directory. Scans all names below it."""
+        """Return two sorted lists of names: the subdirectories of `path`, and its files. The call scans all file names
+        below `path`, at any depth.
+        """
         query = "SELECT substr(name, length(?1) + 1) FROM files WHERE name > ?1 AND name < ?1 || x'ff' ORDER BY name"
         below = [name for (name,) in self._select(query, f"{clean_name(path)}/".removeprefix("./"))]
         return sorted({name.split("/")[0] for name in below if "/" in name}), [one for one in below if "/" not in one]
 
     def check_size(self, size: int) -> None:
-        """Raise CommandTooLarge if a file of this size exceeds the limit. The plugins answer that error with HTTP
-        status 413."""
+        """Raise CommandTooLarge if a file of this size exceeds the limit. The Django and Flask plugins answer that
+        error with HTTP status 413.
+        """
         if size > self._bytes_max:
             raise errors.CommandTooLarge(f"the file was not stored: it is larger than bytes_max, {self._bytes_max}")
 
     def save(
         self, name: str, parts: abc.Iterable[bytes], *, overwrite: bool = False, rename: Rename = None, mtime: float = 0
     ) -> str:
-        """Store a file, and return its name. The file appears whole or not at all, also after CommitUnknown.
+        """Store a file, and return its name. The file appears whole or not at all, even if the call raises
+        CommitUnknown.
 
-        parts: the content, best in pieces of CHUNK_BYTES. The iterable is read between transactions, so a slow source
-        does not block other writers.
+        parts: the content, ideally in pieces of CHUNK_BYTES. The iterable is read between transactions, so a slow
+        source does not block other writers.
         overwrite: whether to replace a file of this name.
         rename: a function that returns another name if the given name is taken. Without this function, FileExistsError
         is raised.
         mtime: the time of the file in seconds since the epoch; by default the present time.
 
         Names follow the rules of a file system. A path component of more than 255 bytes raises ValueError. Saving "a/b"
-        raises FileExistsError if "a" is a file, and so does overwriting a directory.
+        raises FileExistsError if "a" is a file. Overwriting a directory raises the same error.
 
-        Raises CommandTooLarge, and TransactionAborted if the upload has paused for so long that it was removed.
+        Raises CommandTooLarge if the file exceeds bytes_max. Raises TransactionAborted if the upload has paused for so
+        long that geraft has removed the unfinished file.
         """
         name, file_id, size = clean_name(name, is_file=True), os.urandom(16).hex(), 0
         if not fits(name) and not self.exists(name):  # Spare the cluster the chunks.
@@ -129,7 +140,7 @@ class Uploads:
         return name
 
     def delete(self, name: str) -> None:
-        """Delete the file if it exists. Its database pages are used again for later files."""
+        """Delete the file if it exists. Later files reuse its space in the database."""
         name = clean_name(name, is_file=True)
         with self._transaction() as connection:
             connection.execute(_UNLINK, (name,))
@@ -206,11 +217,15 @@ def _too_long(name: str) -> ValueError:
 
 
 shared_uploads = lru_cache(maxsize=100)(Uploads)
-"""Return the Uploads that this process shares for these arguments, with its idle connections."""
+"""Return a cached Uploads object. Within a process, calls with the same arguments share one object and its idle
+database connections.
+"""
 
 
 def uploads_of_site(store: Any, database: str, bytes_max: int | str) -> Uploads:
-    """Return the shared Uploads of a site's replicated object. They use `lease` reads if the object does."""
+    """Return the cached Uploads object for `store`, which is a site's replicated object. If `store` reads with the
+    consistency "lease", the Uploads object does too.
+    """
     link = store._geraft_link_or_none()
     return shared_uploads(store.node, database, bytes_max, "lease" if link.reads_under_lease else "linearizable")
 
@@ -218,10 +233,12 @@ def uploads_of_site(store: Any, database: str, bytes_max: int | str) -> Uploads:
 class Upload(io.RawIOBase):
     """The present version of a file, as a seekable raw stream. It holds no transaction, and need not be closed.
 
-    The attributes are `path`, `size`, `modified` in seconds since the epoch, and `id`, which differs for each save.
-    Each read fetches a chunk, so wrap the stream in io.BufferedReader(upload, CHUNK_BYTES) for small reads.
+    The attributes are `path`, `size`, `modified` (in seconds since the epoch) and `id` (which changes each time the
+    file is saved). Even a small read fetches a whole stored chunk of the file. If you make many small reads, wrap the
+    stream in io.BufferedReader(upload, CHUNK_BYTES).
 
-    Raises FileNotFoundError if there is no such file. A read raises it if the file was deleted or replaced meanwhile.
+    Raises FileNotFoundError if there is no such file. A read raises the same error if the file was deleted or replaced
+    after it was opened.
     """
 
     def __init__(self, uploads: Uploads, name: str) -> None:
@@ -244,7 +261,7 @@ class Upload(io.RawIOBase):
         return headers | {"Accept-Ranges": "bytes", "Content-Encoding": "identity", "Content-Length": str(self.size)}
 
     def parts(self, start: int, stop: int) -> abc.Iterator[bytes]:
-        """Yield the bytes from `start` to before `stop`, at most one chunk at a time."""
+        """Yield the bytes of the range `[start:stop]`, in pieces of at most CHUNK_BYTES."""
         query = "SELECT start, data FROM chunks WHERE id = ? AND start <= ? ORDER BY start DESC LIMIT 1"
         while start < min(stop, self.size):
             [(first, data)] = self._uploads._select(query, self.id, start) or [(0, b"")]
@@ -272,5 +289,7 @@ class Upload(io.RawIOBase):
         return len(part)
 
     def readall(self) -> bytes:
-        """Read the rest of the file. The method of the base class would fetch a chunk again for each 8 KiB."""
+        """Read the rest of the file. This overrides the method of io.RawIOBase, which would query the database for
+        every 8 KiB.
+        """
         return b"".join(iter(partial(self.read, CHUNK_BYTES), b""))

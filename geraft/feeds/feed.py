@@ -39,20 +39,21 @@ class Feed(Iterator[FeedItem | Compacted]):
         for item in node.feed("search"):
             index.add(item)
 
-    Asking for the next item confirms the items before it. The feed continues after the confirmed items, even after a
-    crash of the consumer or the node, with a new leader, or in another process. The position is written once a second,
-    so the last items may be repeated: delivery is at least once, in order. `acknowledge` writes the position at once.
+    When you ask for the next item, the earlier items count as processed. The cluster stores this position, and the feed
+    resumes there after a crash of your program or the node, after a change of leader, or in another process. The
+    position is saved only once a second, so a resumed feed may repeat the last items. Items arrive in order, and at
+    least once. Call acknowledge() to save the position immediately.
 
-    A feed has one consumer at a time: a consumer that opens it takes it over. The previous consumer gets FeedTaken
-    within a second, if it keeps iterating. The iteration ends within a second after the node was stopped, or `close`
-    was called in any thread. Neither the app nor the cluster waits for a consumer. Use a Feed in one thread or greenlet
-    at a time.
+    Only one consumer can read a feed at a time. When a second consumer opens the same feed, it replaces the first. The
+    previous consumer gets FeedTaken within a second, if it keeps iterating. The iteration ends within a second after
+    the node was stopped, or `close` was called in any thread. A slow consumer delays neither the state machine nor the
+    cluster. Use a Feed in one thread or greenlet at a time.
 
     A feed without a name starts with the commands applied after its creation. The cluster does not store its position,
     and keeps no log entries for it.
 
-    A node whose data was deleted starts its own feeds from the beginning. The feed of a Client omits commands for keys
-    that the client may not read.
+    If a node's data is deleted, the feeds that belong to that node start again from the beginning. The feed of a Client
+    omits commands for keys that the client may not read.
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class Feed(Iterator[FeedItem | Compacted]):
 
     @property
     def position(self) -> int:
-        """Index up to which the consumer has processed all entries."""
+        """The log index up to which the consumer has processed all entries."""
         return self._done_upto
 
     def __iter__(self) -> Self:
@@ -113,10 +114,11 @@ class Feed(Iterator[FeedItem | Compacted]):
         return item
 
     def batches(self, items_max: int = 1000) -> Iterator[list[FeedItem | Compacted]]:
-        """Iterate over lists of the available items, at most items_max each, for example to write each list in one
-        transaction.
+        """Iterate over the available items in lists of at most items_max items. For example, you can then write each
+        list in one transaction.
 
-        Asking for the next list confirms the one before. A Compacted comes in a list of its own.
+        When you ask for the next list, the previous list counts as processed. A Compacted item, which reports missed
+        entries, is always the only item in its list.
         """
         page = self._page
         while True:
@@ -135,7 +137,7 @@ class Feed(Iterator[FeedItem | Compacted]):
             yield batch
 
     def acknowledge(self, timeout_seconds: float = CALL_SECONDS) -> None:
-        """Confirm all items returned so far, and block until the position is committed.
+        """Mark all items returned so far as processed, and block until the cluster has saved the feed's position.
 
         Raises FeedTaken, OutcomeUnknown and NothingHappened errors. After an error the last items may be delivered
         again.

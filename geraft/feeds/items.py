@@ -13,15 +13,16 @@ from geraft.pb import geraft_pb2 as pb
 class FeedItem(NamedTuple):
     """A committed and applied command.
 
-    index, term: the index and the term of the command's log entry. Indexes ascend, with gaps for geraft's own entries.
-    time: the log time at which the leader appended the entry.
-    command: the bytes that the app got.
-    result: the app's reply. It is a Refused if the app refused the command, which then changed nothing. It is None if
-    the result is unknown. A node keeps only the results of the newest entries, and has no results from before its start
-    or from before the first feed was opened.
+    index, term: the index and the term of the command's log entry. Indexes increase, but have gaps, because the feed
+    skips geraft's internal entries.
+    time: the time at which the leader appended the entry, by the cluster's clock.
+    command: the bytes that the state machine received.
+    result: the state machine's reply. It is a Refused error if the state machine refused the command, which then
+    changed nothing. It is None if the result is unknown. A node keeps only the results of the newest entries. It has no
+    results from before its start, or from before the first feed was opened.
 
-    Transactions of geraft.db appear as commands for write leases and database pages, without their SQL. method_calls()
-    returns no call for them.
+    A feed does not show the SQL of a geraft.db transaction. It shows only internal commands, which manage the writers'
+    turns and carry the changed database pages. For such a command, method_calls() returns an empty list.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -34,7 +35,8 @@ class FeedItem(NamedTuple):
 class AdminAct(FeedItem):
     """An administrative operation: a change of members, settings or access rules, or a backup.
 
-    The state machine does not receive this operation. The field `command` is an encoded AdminAct of proto/geraft.proto.
+    The state machine does not receive this operation. The field `command` holds an encoded protobuf message of the type
+    AdminAct, which proto/geraft.proto defines.
     """
 
     __slots__ = ()
@@ -51,13 +53,14 @@ class AdminAct(FeedItem):
 
 
 class Compacted:
-    """Item that reports a gap: the next entries have been removed from the log.
+    """The item that a feed yields when the entries that it needs next have already been removed from the log.
 
-    Rebuild your data from the app's state, and then continue with the following items. Read the state with queries, or
-    get it as bytes from snapshot().
+    When you get this item, rebuild your own data, such as a search index, from the cluster's current state. Read that
+    state with queries, or get it as bytes from snapshot(). Then continue to read the feed.
 
-    index: the index of the last entry in the gap. From now on, queries return a state that includes all entries up to
-    this index, and perhaps later ones. So the next items may repeat changes that your queries have already returned.
+    index: the index of the last log entry that the feed has missed. From now on, queries return a state that includes
+    all entries up to this index, and perhaps later ones. So the next items may repeat changes that your queries have
+    already returned.
     """
 
     def __init__(self, index: int, read: Callable[[], tuple[int, Iterator[bytes]]] | None = None) -> None:
@@ -68,13 +71,14 @@ class Compacted:
         return f"<Compacted up to {self.index}>"
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return the app's newest snapshot in chunks, in the format of the app's open_snapshot().
+        """Return the newest snapshot as chunks of bytes. Their format is defined by the state machine's
+        open_snapshot().
 
         This sets `index` to the index of the snapshot, and the feed continues directly after that index.
 
-        Raises SnapshotFailed if the node runs in another process. In that case, read the state with queries. Also use
-        queries to read the structures of a cluster that has databases, because its snapshot includes the database
-        pages.
+        Raises SnapshotFailed if the node runs in another process. In that case, read the state with queries. Queries
+        are also the way to read dicts and other structures if the cluster has SQLite databases. The snapshot of such a
+        cluster contains not only the structures, but also the content of the databases.
         """
         if self._read is None:
             raise SnapshotFailed("the node runs in another process: read the state by queries, or take a backup")

@@ -74,13 +74,14 @@ class _KeyValueExtension(NodeExtension):
 
 
 class KeyValueApp(SimpleRaftApp, OffersExtras):
-    """The state machine of the key-value store. Keys are text, values bytes; geraft.kv.commands encodes commands and
-    queries.
+    """The state machine of the key-value store. Keys are text, and values are bytes. The module geraft.kv.commands
+    encodes commands and queries.
 
-    An invalid command gets a reply with `refused` set. The state machine raises no exception for it, because the node
-    would retry the command in vain. Invalid queries raise ValueError.
+    An invalid command gets a reply with `refused` set. The state machine does not raise, because an exception would
+    make the node retry a command that can never succeed. Invalid queries raise ValueError.
 
-    snapshot_every: the number of writes after which the app requests a snapshot of its present state; 0 for never.
+    snapshot_every: the number of writes after which the state machine requests a snapshot of its present state; 0 for
+    never.
     """
 
     keys_of = staticmethod(keys_of)

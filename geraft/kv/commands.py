@@ -31,12 +31,12 @@ class CommandReply(NamedTuple):
 
 
 def put(key: str, value: bytes) -> bytes:
-    """Return the command that sets key to value."""
+    """Return the command that sets `key` to `value`."""
     return pb.Command(put=pb.Put(key=key, value=value)).SerializeToString()
 
 
 def delete(key: str) -> bytes:
-    """Return the command that deletes key."""
+    """Return the command that deletes `key`."""
     return pb.Command(delete=pb.Delete(key=key)).SerializeToString()
 
 
@@ -81,17 +81,18 @@ def decode_command_reply(reply: bytes) -> CommandReply:
 
 
 def get(key: str) -> bytes:
-    """Return the query for the value of key; decode_value reads the reply."""
+    """Return the query for the value of `key`. Decode the reply with decode_value()."""
     return ReadOnlyRequest(pb.Query(get=pb.Get(key=key)).SerializeToString())
 
 
 def list_pairs(prefix: str = "", limit: int = 0, after: str | None = None, *, bytes_max: int = 0) -> bytes:
-    """Return the query for the keys that start with `prefix` and their values, in sorted order. decode_pairs() reads
+    """Return the query for the key-value pairs whose keys start with `prefix`, in sorted order. decode_pairs() reads
     the reply.
 
     limit: the maximum number of keys; 0 for all.
     after: return only keys that follow this key, to continue a long list.
-    bytes_max: the size limit of the reply, 0 for no limit. The pair that reaches the limit is the last one.
+    bytes_max: the size limit of the reply, 0 for no limit. The reply ends with the key-value pair that reaches the
+    limit.
 
     To read any number of keys, use geraft.kv.read_pairs().
     """
@@ -117,7 +118,7 @@ def decode_changes(reply: bytes) -> tuple[WatchPosition, list[tuple[str, bytes] 
 
 
 def decode_value(reply: bytes) -> bytes | None:
-    """Return the value from the reply to get; None if the key does not exist."""
+    """Decode the reply to a get() query, and return the value, or None if the key does not exist."""
     pairs = pb.QueryReply.FromString(reply).pairs
     return pairs[0].value if pairs else None
 

@@ -52,7 +52,8 @@ def read_page(
 def read_pairs(
     cluster: Readable, prefix: str = "", *, after: str | None = None, limit: int = 0, **options: Any
 ) -> Iterator[tuple[str, bytes]]:
-    """Iterate over the keys with the prefix and their values, sorted, however many there are.
+    """Iterate over all key-value pairs whose keys start with `prefix`, in sorted order. This works for any number of
+    keys.
 
         for key, value in read_pairs(client, "users/"): ...
 

@@ -103,17 +103,19 @@ class _SqlExtension(NodeExtension):
 
 
 class DatabaseApp(DiskRaftApp, OffersExtras):
-    """One node's copy of a Database, for RaftNode and RaftHost. geraft.open creates it by itself.
+    """The state machine that holds one node's copy of a Database. Pass it to RaftNode or RaftHost. geraft.open creates
+    it automatically.
 
         node = RaftNode(DatabaseApp(), SqliteStorage("n1/log.db"), ...)
         db = Database.over(node, path="n1/data.db")
 
-    The file is stored beside the log, or in a temporary directory for a log in memory.
+    The database file is stored beside the node's log. If the log is kept in memory, the file is in a temporary
+    directory.
     """
 
     reads_in_callers = False  # a query may take long
     leader_first: LeaderFirst | None = None
-    """Set by the node that runs this app."""
+    """An internal helper for expensive commands. The node that runs this state machine sets the attribute."""
     state_hash_version = 2  # the same for all versions of SQLite, so that nodes with different ones are compared
 
     def __init__(self) -> None:

@@ -41,54 +41,63 @@ class Database(AppHandle):
         db.execute("insert into dogs (name) values (?)", ["Cleo"]).lastrowid
         db.query("select * from dogs")
 
-    Each call that writes is one transaction. It blocks until a majority of the nodes has it on disk and the cluster has
-    executed it, and returns its results. random(), 'now' and the like come from the log, so that all nodes store the
-    same values. A failed statement raises the error of sqlite3 and changes nothing. A statement that can't have the
-    same effect on all nodes raises geraft.Refused. Without a leader, or if the outcome is unknown, calls raise the same
-    errors as RaftNode.apply().
+    Each call that writes is one transaction. The call returns its results once a majority of the nodes has the
+    transaction on disk and the cluster has executed it. Values such as random() and 'now' are derived from the log, so
+    that all nodes store the same values. A failed statement raises the error of sqlite3 and changes nothing. A
+    statement that can't have the same effect on all nodes raises geraft.Refused. Without a leader, or if the outcome is
+    unknown, calls raise the same errors as RaftNode.apply().
 
-    Reads see all writes that were acknowledged before they began, unless with_options says otherwise. Each node stores
-    the database in a file, `path`, which any tool may read while it is written; connect() and sqlite_utils() open it.
+    Reads see all writes that were acknowledged before they began, unless you choose a weaker consistency in
+    with_options(). Each node stores the database in the file at `path`. Any tool may read that file, even while the
+    node writes to it. The methods connect() and sqlite_utils() open the file.
 
-    Objects can be used by any thread, greenlet and forked process. geraft.open and Database.over create them.
+    Get a Database object from geraft.open or Database.over. Any thread, greenlet or forked process can use the object.
 
-    Further restrictions of writes: A write can't read dbstat, rootpage, sqlite_temp_master, pragma_table_list, or
-    built-in virtual tables other than json_each, json_tree and the allowed pragma functions. Virtual tables must use
-    one of the modules fts3, fts4, fts5, fts5vocab, rtree, rtree_i32 and geopoly. A write can't set a rowid in
-    sqlite_sequence or sqlite_stat1, and a trigger can't name sqlite_stat1. A write can't change a shadow table such as
-    docs_data, or name one after ON, REFERENCES, TABLE or INTO. `_geraft` must not appear anywhere in the text of a
-    statement: pass such a text as a parameter. randomblob() returns at most 1,000,000 bytes.
+    Statements that write have further restrictions. They can't read `dbstat`, the column `rootpage`, sqlite_temp_master
+    or pragma_table_list. Of SQLite's built-in virtual tables, they can read only json_each, json_tree and the pragma
+    functions that geraft allows. Virtual tables must use one of the modules fts3, fts4, fts5, fts5vocab, rtree,
+    rtree_i32 and geopoly. A write can't set a rowid in sqlite_sequence or sqlite_stat1, and a trigger can't refer to
+    sqlite_stat1. SQLite keeps the content of a virtual table in shadow tables, such as docs_data for the table `docs`.
+    A write can't change a shadow table, or use its name after ON, REFERENCES, TABLE or INTO. The SQL text must not
+    contain `_geraft` anywhere. If a value contains that word, pass the value as a parameter. randomblob() returns at
+    most 1,000,000 bytes.
 
-    Time: In a CHECK constraint, 'now' is the time of the log entry. In an index or a generated column, 'now' is an
-    error. In a query, 'now' comes from the clock of the machine that answers. Text that is not UTF-8 raises
-    OperationalError in two cases: if it is the argument of a time function, and if it is written together with 'now' to
-    a row that has an index on a time function.
+    The meaning of SQLite's time value 'now' depends on where you use it. In a CHECK constraint, 'now' is the time of
+    the log entry. In an index or a generated column, 'now' is an error. In a query, 'now' comes from the clock of the
+    machine that answers. A time function raises OperationalError if its argument is text that is not valid UTF-8. If a
+    table has an index on a time function, writing both such text and 'now' to one row raises the same error.
 
-    Queries can't use ATTACH, VACUUM, transactions, a PRAGMA that is a setting, the table `_geraft`, or functions and
-    virtual tables that reach beyond the database. They may call sqlite_version() and read dbstat. The table `_geraft`
-    is hidden when a query reads sqlite_master or table_list directly. It is visible to writes, through views, in
-    main.sqlite_master and dbstat, and on direct connections to the file. A function in a query occupies a read thread
-    until it returns.
+    Queries can't use ATTACH, VACUUM, transactions, or a PRAGMA that is a setting. They also can't use functions or
+    virtual tables that access anything outside the database. They may call sqlite_version() and read `dbstat`. An SQL
+    function in a query occupies one of the node's threads for reads until the function returns.
 
-    Limits: One call may take 1,000 million steps of SQLite's virtual machine. It may return 128 MiB, or twice the size
-    of the largest call so far, whichever is more. A LIKE or GLOB pattern may have 1,000 bytes. Creating an index on
-    plain columns is exempt from the limit on how much one call may add to the database. SQLite may use three quarters
-    of the memory of the machine or container, for all databases of the process; a query that needs more fails. Changed
-    rows stay in memory until the call ends. A call that exceeds the limit on growth fails with "database or disk is
-    full".
+    Queries can't use geraft's internal table `_geraft`. A query that reads sqlite_master or table_list directly does
+    not see that table listed. The table is still listed if a write or a view reads the schema. It also appears in
+    main.sqlite_master, in `dbstat`, and on direct connections to the database file.
 
-    Costs: A write that uses printf() or format() takes a second round of replication, during which no other write runs,
-    so prefer `||`. A write to a virtual table is executed twice, because a trial run first measures its cost.
+    Limits: One call may take 1,000 million steps of SQLite's virtual machine. Its results are limited to 128 MiB. If a
+    call has ever sent more than half that amount, the limit is twice the size of the largest such call. A LIKE or GLOB
+    pattern may have 1,000 bytes. SQLite may use three quarters of the memory of the machine or container, in total for
+    all databases of the process. A query that needs more memory fails.
 
-    On all nodes, SQLite runs each insert as if the table had a trigger. This has two effects. REPLACE ... SELECT also
-    reads the rows that its own cascade deletes. An insert may miss a foreign key violation if it also supplies a parent
-    key that existing rows lacked.
+    The amount of data that one call may add to the database is limited, because changed rows stay in memory until the
+    call ends. A call that exceeds this limit fails with "database or disk is full". The limit does not apply to
+    creating an index on plain columns.
 
-    To detect that their databases differ, nodes compare the results of statements and a changing sample of rows. This
-    also works between different versions of SQLite. For a search index or an R-tree, nodes compare the content, and not
-    the shadow tables in which SQLite stores it. Shadow tables and their rows in sqlite_stat1 may differ between nodes,
-    so do not copy them into other tables. A node logs a warning if another node has a different version of SQLite. The
-    results of writes do not depend on the version of Python.
+    Costs: A write that uses printf() or format() needs an extra round trip between the nodes, during which no other
+    write runs. So prefer the operator `||` for building strings. A write to a virtual table is executed twice, because
+    a trial run first measures its cost.
+
+    On all nodes, SQLite runs each insert as if the table had a trigger, which changes the result in two cases. First,
+    the SELECT of a REPLACE ... SELECT also sees rows that the same statement deletes through a cascading foreign key.
+    The second case arises when existing rows refer to a missing parent row. If an insert adds that parent row, SQLite
+    may overlook a new foreign key violation in the same insert.
+
+    To detect whether their databases differ, nodes compare the results of statements and a changing sample of rows.
+    This also works between different versions of SQLite. For a search index or an R-tree, nodes compare the content,
+    and not the shadow tables in which SQLite stores it. Shadow tables and their rows in sqlite_stat1 may differ between
+    nodes, so do not copy them into other tables. A node logs a warning if another node has a different version of
+    SQLite. The results of writes do not depend on the version of Python.
     """
 
     def __init__(self, link: ClusterLink, path: str) -> None:
@@ -118,12 +127,14 @@ class Database(AppHandle):
         consistency: str = "linearizable",
         exactly_once: bool = False,
     ) -> Self:
-        """Open the database of a cluster whose nodes run a DatabaseApp, through a RaftNode or a Client.
+        """Open a cluster's database through a RaftNode or a Client. The nodes must run DatabaseApp as their state
+        machine.
 
         path: the database file of the RaftNode, which connect() opens.
 
         The other arguments are the same as for with_options(). Closing the database does not close the node or client.
-        This method sends no request. Raises ConfigError.
+        This method does not contact the cluster. Raises ConfigError for invalid arguments, such as a `path` together
+        with a client.
         """
         if path and not is_node(cluster):
             raise ConfigError("path is for a RaftNode: a client has no database file, and may read from any node")
@@ -150,9 +161,10 @@ class Database(AppHandle):
     # Writes
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Result:
-        """Execute one statement and return its rows, including those of RETURNING, its rowcount and lastrowid.
+        """Execute one statement. The result has `rowcount`, `lastrowid` and the rows, including the rows of a RETURNING
+        clause.
 
-        A SELECT is answered as by query(), without a log entry.
+        A SELECT runs in the same way as in query(), and adds no entry to the log.
         """
         statement = make_statement(sql, parameters)
         if is_read_only(statement.sql):
@@ -169,16 +181,19 @@ class Database(AppHandle):
         return self._write([make_statement(sql, parameters, many=True)])[0]
 
     def executescript(self, script: str) -> list[Result]:
-        """Execute a script as one transaction. A BEGIN and COMMIT around its statements, as in a dump, are ignored.
+        """Execute a script as one transaction. If the script is enclosed in BEGIN and COMMIT, as an SQL dump is, these
+        two statements are ignored.
 
-        To import a database, pass the joined lines of sqlite3's iterdump(), or the output of the shell's .dump.
+        To import a database, pass the joined lines of sqlite3's iterdump(), or the output of `.dump` in the sqlite3
+        shell.
 
         Rows of a dump are inserted in an order that satisfies foreign keys. A dump can't contain virtual tables. A
-        script that is not a dump can't turn foreign keys off. An error has a note with the line of the failed
-        statement.
+        script that is not a dump can't turn foreign keys off. If a statement fails, a note on the exception gives its
+        line number.
 
-        Commands of the sqlite3 shell are rejected with their line number. After PRAGMA defer_foreign_keys = ON, foreign
-        keys are checked at the end of the call, which reads the whole database twice.
+        If the script contains a command of the sqlite3 shell, the call raises an error with the line number. After
+        `PRAGMA defer_foreign_keys = ON`, foreign keys are checked at the end of the call. Such a call reads the whole
+        database twice.
         """
         statements = split_script(script)
         if statements[:1] != [DEFER_KEYS]:
@@ -263,7 +278,9 @@ class Database(AppHandle):
 
     @property
     def node(self) -> RaftNode | OpenedNode:
-        """The node behind this object, for status, members and snapshots. Raises ConfigError for a client."""
+        """The node that this object uses. Its methods report the status, and manage members and snapshots. Raises
+        ConfigError if the database was opened through a client.
+        """
         return self._link.node()
 
     def close(self) -> None:

@@ -43,7 +43,7 @@ class Result:
         return next(self, None)
 
     def fetchmany(self, size: int = 1) -> list[Row]:
-        """Return up to size of the next rows."""
+        """Return the next rows, at most `size` of them."""
         return [row for row, _ in zip(self, range(size), strict=False)] if size > 0 else []
 
     def fetchall(self) -> list[Row]:
@@ -51,8 +51,8 @@ class Result:
         return list(self)
 
     def dicts(self) -> list[dict[str, Any]]:
-        """Return all rows as dicts by column name. The second column of the same name is called name_2, as in
-        sqlite_utils.
+        """Return all rows as dicts by column name. If two columns are both called `name`, the second gets the key
+        name_2, as in sqlite_utils.
         """
         columns: Sequence[str] = self.columns
         if len(set(columns)) < len(columns):

@@ -343,7 +343,9 @@ def pack_statements(statements: Iterable[Statement], sqlite: int = 0) -> bytes:
 
 
 def read_statements(packed: bytes) -> list[Statement]:
-    """Decode the statements of a command, as a feed returns it. Raises ValueError for other commands."""
+    """Decode the SQL statements in `item.command` of a feed item. Raises ValueError if the command does not come from
+    geraft.sql.
+    """
     return unpack_statements(packed)[1]
 
 
@@ -437,7 +439,7 @@ def pack_error(error: Exception, place: int = 0) -> bytes:
 
 
 def read_results(packed: bytes, name_of: Callable[[int], str] | None = None) -> list[Result]:
-    """Decode the results of a command, as a feed returns them in item.result. Raises the error of a failed command.
+    """Decode the SQL results in `item.result` of a feed item. If the command failed, this function raises its error.
 
     name_of: a function that takes a statement's number in the call and returns a description of that statement. The
     description is used in a note on the raised error.

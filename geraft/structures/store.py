@@ -53,15 +53,16 @@ class Structures(
         store = geraft.open("n1", Structures, id="n1", members={...})
         store.dict("accounts")["ann"] = 500
 
-    Get the Structures object from geraft.open, or pass a node or client to Structures.over(). A structure exists as
-    long as it holds something. A name belongs to one structure at a time: using it for another kind raises WrongKind.
+    Get the Structures object from geraft.open, or pass a node or client to Structures.over(). A structure exists only
+    while it has content. Two structures can't have the same name at the same time. For example, using the name of an
+    existing dict for a queue raises WrongKind.
 
     Get each structure from a method such as dict() or lock(). Methods such as dict_set are the low-level commands that
     these structures write to the log.
 
     The structures differ from Python's classes in these ways:
 
-    - Iteration continues while other callers change a structure.
+    - You can keep iterating over a structure while other callers change it.
     - Operators, slices and copy() return plain dicts, sets and lists.
     - repr() shows only the name of the structure.
     - dict(d) and `{**d}` read each key separately, while d.copy() reads the items in batches.
@@ -72,25 +73,28 @@ class Structures(
     - A queue has no shutdown(), because it outlives its processes. To stop the workers, send them a message.
 
     Limits and costs: A dict, cache, set or sorted set holds at most 100 different keys with the same hash(); strings,
-    bytes, dates and 64-bit integers never reach this limit. The commands of one log entry may search, sort or move a
-    total of 500 million list items. Inserting into a list moves the items behind it; the time of other operations on
+    bytes, dates and 64-bit integers never reach this limit. The commands of one log entry may together search, sort or
+    move at most 500 million list items. Inserting into a list moves all later items. The time of other operations on
     single items does not depend on the size of the structure.
 
-    Timing: A waiting caller checks again at most 50 times a second. A process renews each claim lease three times per
-    lease_seconds, and sends its renewals together. An expired item may stay readable for one heartbeat. If the leader's
-    process pauses for about 2 s or more, the pause does not count as log time (the cluster's clock), unless the leader
-    is the only voter.
+    Timing: A caller that waits, for example for a lock, checks at most 50 times a second whether it can continue. A
+    process must keep renewing its right to the locks and messages that it holds. It sends these renewals together,
+    three times per lease_seconds. An expired item may stay readable for one more heartbeat interval. If the leader's
+    process freezes for about 2 s or more, the cluster's clock (log time) does not count that pause. The pause does
+    count if the leader is the only voter.
 
-    Subclasses: Inside a command of a subclass, a structure returns the stored value itself and not a copy, so the
-    command can change the value in place. A value that the command stores is shared in the same way, until the command
-    returns. These rules also hold for `__init__`, restore() and time_passed(). Queries get copies. items(), values(),
-    copy() and loops over a list always return copies.
+    A subclass of Structures can define its own commands (methods that change data). Inside such a command, a structure
+    returns the stored value itself and not a copy, so the command can change the value in place. Likewise, if the
+    command stores an object and then changes it before returning, the stored value changes too. These rules also hold
+    for `__init__`, restore() and time_passed(). Queries (methods that only read) get copies. items(), values(), copy()
+    and loops over a list always return copies.
 
-    When a command of a subclass ends, geraft copies each stored value that the command has read or written. So no
-    stored value stays shared with an attribute or another key. For a list or dict with 256 or more items, geraft copies
-    only the items that the command has used. This shortcut also works if the large value is nested in one or two
-    smaller dicts. It does not apply if the command iterates over the value, removes or moves items, keeps a reference
-    to the value, or is refused. A command that stores a value of an unsupported type fails and is undone.
+    When a command of a subclass ends, geraft copies each stored value that the command has read or written. Afterwards,
+    no attribute or other key refers to the same Python object as a stored value. For a list or dict with 256 or more
+    items, geraft copies only the items that the command has used. This shortcut also works if the large value is nested
+    in one or two smaller dicts. The whole value is still copied if the command iterates over it, removes or moves its
+    items, or keeps a reference to it. The same happens if the command is refused. A command that stores a value of an
+    unsupported type fails and is undone.
     """
 
     @staticmethod
@@ -126,7 +130,7 @@ class Structures(
 
     @on_caller
     def sorted_set(self, name: str) -> SortedSet[Any]:
-        """Return the sorted set of this name: members with scores."""
+        """Return the sorted set of this name. It orders its members by their numeric scores."""
         return SortedSet(self, name)
 
     @on_caller
@@ -136,7 +140,9 @@ class Structures(
 
     @on_caller
     def flags(self, name: str, *, refresh_seconds: float = REFRESH_SECONDS) -> Flags:
-        """Return the feature flags of this name. Keep the object: it caches the flags for refresh_seconds."""
+        """Return the feature flags of this name. Reuse the returned object, because it caches the flags for
+        refresh_seconds.
+        """
         return Flags(self, name, refresh_seconds=refresh_seconds)
 
     @on_caller
@@ -158,7 +164,7 @@ class Structures(
 
     @on_caller
     def rwlock(self, name: str, *, lease_seconds: float = LEASE_SECONDS) -> RWLock:
-        """Return the lock of this name for many readers or one writer."""
+        """Return the read-write lock of this name. Either many readers or one writer can hold it."""
         return RWLock(self, name, lease_seconds=lease_seconds)
 
     @on_caller
@@ -174,7 +180,9 @@ class Structures(
 
     @on_caller
     def party(self, name: str, member: Any = None, *, lease_seconds: float = LEASE_SECONDS) -> Party:
-        """Return the party of this name. `member` identifies the caller, by default by host name and process id."""
+        """Return the party of this name, which lists the running processes that have joined it. `member` identifies the
+        caller, by default by host name and process id.
+        """
         return Party(self, name, member, lease_seconds=lease_seconds)
 
     @on_caller
@@ -187,12 +195,14 @@ class Structures(
         *,
         lease_seconds: float = LEASE_SECONDS,
     ) -> Barrier:
-        """Return the barrier of this name, at which `parties` callers wait for each other."""
+        """Return the barrier of this name, at which callers wait for each other. `parties` is the number of callers."""
         return Barrier(self, name, parties, action, timeout, lease_seconds=lease_seconds)
 
     @on_caller
     def double_barrier(self, name: str, parties: int, *, lease_seconds: float = LEASE_SECONDS) -> DoubleBarrier:
-        """Return the double barrier of this name: `parties` callers begin a block together and end it together."""
+        """Return the double barrier of this name. It makes callers wait for each other at the start and at the end of a
+        `with` block. `parties` is the number of callers.
+        """
         return DoubleBarrier(self, name, parties, lease_seconds=lease_seconds)
 
     @on_caller
@@ -243,7 +253,7 @@ class Structures(
 
         Returns the result of the function. If another caller has changed a value that the function read, nothing is
         changed, and the function is called again. The function should therefore have no other side effects. Raises
-        Conflict if every attempt within timeout_seconds has such a conflict. An exception of the function is passed on,
-        and nothing is changed.
+        Conflict if every attempt within timeout_seconds has such a conflict. If the function raises, the exception
+        reaches the caller, and nothing is changed.
         """
         return transact(self, change, timeout_seconds)

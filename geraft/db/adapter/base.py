@@ -25,7 +25,7 @@ from geraft.threads.native import native_ident
 T = TypeVar("T")
 
 LEGACY_TRANSACTION_CONTROL = -1
-"""The value of `autocommit` with which `isolation_level` controls transactions, as in sqlite3."""
+"""Set `autocommit` to this value to let isolation_level control transactions, as in sqlite3."""
 
 _ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 _LARGEST_INT = 2**31 - 1

@@ -53,8 +53,8 @@ _TOO_LONG = (
 class Cursor:
     """A cursor with the interface of `sqlite3.Cursor`.
 
-    Internally, a fetch first returns the rows buffered in `_rows`, and then the rows of `_open_statement` or
-    `_spilled`. After the last row it raises `_error`, if that is set.
+    A fetch first returns the rows that the cursor has buffered in memory. Further rows come from the running statement
+    or from a temporary file. If an error occurred while the rows were computed, it is raised after the last row.
     """
 
     arraysize = 1
@@ -150,7 +150,9 @@ class Cursor:
 
     @in_turn
     def executescript(self, script: str, /) -> Self:
-        """Run the statements of a script. With legacy transaction control, commit an open transaction first."""
+        """Run the statements of a script. If `autocommit` is LEGACY_TRANSACTION_CONTROL, an open transaction is
+        committed first.
+        """
         if not isinstance(script, str):
             raise TypeError(f"executescript() argument must be str, not {type(script).__name__}")
         if "\0" in script:

@@ -264,16 +264,19 @@ class StructureState(ReplicatedObject):
 
     @query
     def names(self, prefix: str = "", after: str = "") -> dict[str, str]:
-        """Return a dict from structure name to kind.
+        """Return a dict that maps the name of each structure to its kind, such as "queue".
 
-        The dict has the first 1,000 names, in sorted order, that begin with `prefix` and come after `after`.
+        The result is sorted, and has at most 1,000 names. It includes only names that begin with `prefix` and sort
+        later than the argument `after`.
         """
         found = sorted(name for name in self._held if name.startswith(prefix) and name > after)
         return {name: self._held[name].kind for name in found[:NAMES_PER_ANSWER]}
 
     @command
     def delete(self, name: str) -> bool:
-        """Delete a structure with all its contents; return whether it existed. Claim leases on it are lost."""
+        """Delete a structure with all its contents; return whether it existed. A caller that holds the deleted lock,
+        message or similar item loses it.
+        """
         self._watched.pop(name, None)
         self._touch(name)
         notify(deletion_topic(name))
@@ -418,7 +421,8 @@ class StructureState(ReplicatedObject):
                 self._touched = None
 
     def state_hash(self, anew: bool) -> bytes:
-        """Return the hash of all structures, updated incrementally. Attributes of a subclass are not hashed.
+        """Return the hash of all structures, which nodes use to compare their copies. The hash is updated
+        incrementally. Attributes of a subclass are not hashed.
 
         The hash covers all items, but an item is hashed again only when it is next written, or when the node starts
         from its snapshot. A value that was corrupted in memory is not detected before then.

@@ -282,15 +282,15 @@ def _check_limits(maxsize: int, cull_frequency: int) -> None:
 
 
 class Cache(StructureHandle[CacheCommands], Generic[V]):
-    """A replicated cache for values that can be computed again. Each method is one command or query, also for many
-    keys.
+    """A replicated cache for values that can be computed again. Each method is a single write or read in the cluster,
+    even if it handles many keys.
 
         pages = store.cache("pages", maxsize=10_000)
         pages.set("/", "<h1>...", ttl_seconds=60)
 
     The cache holds at most `maxsize` items; 0 means no limit. Adding a key to a full cache drops the oldest items: a
-    third of them with cull_frequency=3, half with 2, and all with 0. Each write uses the limits of its own Cache
-    object, so pass the same limits in all processes. Reading an item does not extend its life.
+    third of them with cull_frequency=3, half with 2, and all with 0. A write applies the limits of the Cache object on
+    which you call it, so pass the same limits in all processes. Reading an item does not extend its life.
 
     An item's time to live keeps running while the cluster is down, because it is measured by the system clocks of a
     majority of the nodes. Items expire early if these clocks are set forward.
@@ -310,7 +310,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return call_store(self.store.cache_get, self.name, [checked_key(key)]).get(key, default)
 
     def get_many(self, keys: Iterable[Any]) -> dict[Any, V]:
-        """Return the values of the keys that exist, by key."""
+        """Return a dict of the given keys and their values. Missing keys are left out."""
         return call_store(self.store.cache_get, self.name, [checked_key(key) for key in keys])
 
     def __contains__(self, key: object) -> bool:
@@ -324,8 +324,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         keys.
 
         A key that exists throughout the iteration is returned once; keys that are added or removed meanwhile may be
-        missed. Each query passes over the whole cache. Raises FeatureLevelTooLow if the node that answers runs a
-        release before 0.3.0.
+        missed. Each query scans the whole cache. Raises FeatureLevelTooLow if the node that answers runs a release
+        before 0.3.0.
         """
         if type(prefix) is not str:
             raise TypeError(f"the prefix must be text, not {describe_argument(prefix)}")
@@ -355,7 +355,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return call_store(self.store.cache_add, self.name, checked_key(key), value, checked_ttl(ttl_seconds), *limits)
 
     def incr(self, key: Any, amount: Any = 1) -> V:
-        """Add to the number stored under the key, and return the sum. The time to live is unchanged. Raises KeyError.
+        """Add to the number stored under the key, and return the sum. The time to live is unchanged. Raises KeyError if
+        the key is missing.
 
         Numbers are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
         """
@@ -374,7 +375,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     def ttl_seconds(self, key: Any) -> float | None:
         """Return the seconds until the key expires; None if the key never expires or does not exist.
 
-        The seconds are counted from the time of the cluster's last write.
+        The remaining time is measured from the cluster's last write, and not from the moment of this call.
         """
         return call_store(self.store.cache_seconds_left, self.name, checked_key(key))
 

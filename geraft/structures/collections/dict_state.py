@@ -205,7 +205,7 @@ class DictCommands(StructureState):
 
     @command
     def dict_increase(self, name: str, key: Any, amount: Any, start: Any = 0) -> Any:
-        """Add to a number, and return the sum. start: the value of a missing key."""
+        """Add to a number, and return the sum. start: the number to start from if the key is missing."""
         held = self._find(DictState, name)
         value = start if held is None else held.items.get(key, start)
         sum = add_numbers(value, amount)

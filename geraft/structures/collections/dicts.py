@@ -29,7 +29,8 @@ MISSING: Any = _Missing()
 
 
 class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
-    """A replicated dict. Each method is one command or query, and behaves like the method of Python's dict.
+    """A replicated dict. Each method is a single write or read in the cluster, and behaves like the method of Python's
+    dict.
 
         accounts = store.dict("accounts")
         accounts["ann"] = 500
@@ -121,7 +122,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         return call_store(self.store.dict_set_default, self.name, checked_key(key), default)
 
     def update(self, other: Any = (), /, **others: Any) -> None:
-        """Update like dict.update, atomically: one log entry."""
+        """Update like dict.update, in one atomic write."""
         call_store(self.store.dict_update, self.name, dict(other, **others))
 
     def clear(self) -> None:
@@ -145,7 +146,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     # Methods that Python's dict lacks
 
     def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return the values of the keys that exist, by key, with one query."""
+        """Return a dict of the given keys and their values, read with one query. Missing keys are left out."""
         return call_store(self.store.dict_get_many, self.name, [checked_key(key) for key in keys])
 
     def set(self, key: K, value: V, *, ttl_seconds: float | None = None) -> None:
@@ -166,7 +167,8 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         return call_store(self.store.dict_seconds_left, self.name, checked_key(key))
 
     def incr(self, key: K, amount: Any = 1, *, start: Any = 0) -> V:
-        """Add to the number stored under the key, and return the sum. start: the value of a missing key.
+        """Add to the number stored under the key, and return the sum. start: the number to start from if the key is
+        missing.
 
         Numbers are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
         """
@@ -204,8 +206,9 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         The iterator returns the newest value of each changed key; intermediate values may be skipped. A watch costs an
         occasional query, and memory for a copy of the watched items.
 
-        A watch that starts with `after` keeps no copy of the items. It may repeat the last changes, but never misses a
-        change silently: if too much has changed in the meantime, its first item is a FellBehind.
+        If you pass `after`, the watch keeps no copy of the dict's items. It may repeat the last changes, but never
+        misses a change silently. If too much has changed since the index `after`, the watch first yields a FellBehind
+        object to report the gap.
         """
 
         if not isinstance(prefix, str | bytes | None):

@@ -43,7 +43,7 @@ class Event(StructureHandle[EventCommands]):
         store.event("imported").set()
         store.event("imported").wait()
 
-    The two calls may run in different processes.
+    One process can call set() while another process waits in wait().
     """
 
     kind = "event"
@@ -63,7 +63,7 @@ class Event(StructureHandle[EventCommands]):
     def wait(self, timeout: float | None = None) -> bool:
         """Block until the event is set, for at most `timeout` seconds; return whether it is set.
 
-        Raises the errors of a query, such as NoLeader, if the cluster could not be reached.
+        Raises the same errors as any read, such as NoLeader, if the cluster could not be reached.
         """
         what = ("event", self.name)
         return (

@@ -29,7 +29,9 @@ class Flag:
     subjects: frozenset[Any] = frozenset()
 
     def is_on(self, name: str, subject: Any) -> bool:
-        """Return whether the flag is on for the subject. Raising `share` never turns the flag off for a subject."""
+        """Return whether the flag is on for `subject`, such as a user. Increasing `share` never turns the flag off for
+        a subject.
+        """
         if self.share >= 1 or subject in self.subjects:
             return True
         if self.share <= 0 or subject is None:
@@ -60,7 +62,7 @@ class Flags:
         return f"<geraft flags {self._dict.name!r}>"
 
     def is_on(self, flag: str, subject: Any = None, default: bool = False) -> bool:
-        """Return whether the flag is on for the subject.
+        """Return whether the flag is on for `subject`, such as a user.
 
         subject: the user or other entity to decide for. It matters only if the flag is on for some subjects and off for
         others.
@@ -80,8 +82,8 @@ class Flags:
         return default if found is None else found.is_on(flag, subject)
 
     def set(self, flag: str, on: bool = True, *, share: float | None = None, subjects: Iterable[Any] = ()) -> None:
-        """Switch the flag on or off for all subjects, or switch it on for the fraction `share` (0 to 1) and for the
-        listed `subjects`.
+        """Switch the flag on or off for everyone. To switch it on only for some subjects, such as users, pass a
+        fraction (0 to 1) as `share`, a list as `subjects`, or both.
         """
         if share is not None and not 0 <= share <= 1:
             raise ValueError(f"share must be from 0 to 1, not {share!r}")

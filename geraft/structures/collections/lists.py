@@ -193,12 +193,14 @@ class ListCommands(StructureState):
 
 
 class List(StructureHandle[ListCommands], MutableSequence[T]):
-    """A replicated list. Each method is one command or query, and behaves like the method of Python's list.
+    """A replicated list. Each method is a single write or read in the cluster, and behaves like the method of Python's
+    list.
 
         log = store.list("log")
         log.append("begun")
 
-    Slices and + return a plain list. An index is valid only as long as no other caller changes the list.
+    Slices and the operator `+` return a plain list. If another caller changes the list, an index that you found earlier
+    may point to a different item.
     """
 
     kind = "list"

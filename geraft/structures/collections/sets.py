@@ -142,7 +142,8 @@ def _set_operators(operation: Callable[[Any, Any], Any]) -> tuple[Callable[[Any,
 
 
 class Set(StructureHandle[SetCommands], MutableSet[T]):
-    """A replicated set. Each method is one command or query, and behaves like the method of Python's set.
+    """A replicated set. Each method is a single write or read in the cluster, and behaves like the method of Python's
+    set.
 
         seen = store.set("seen")
         if seen.add_new(order): ...

@@ -170,15 +170,16 @@ class SortedSetCommands(StructureState):
 
 
 class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
-    """Members ordered by score, the lowest first, for rankings and due times; like a sorted set of Redis.
+    """A set whose members are ordered by score, the lowest first, like a sorted set of Redis. Use it for rankings or
+    due times.
 
         points = store.sorted_set("points")
         points["ann"] = 50
         points.incr("ann", 5)
         points.top(10)
 
-    It is a mapping of members to scores. Members of equal score are ordered by the members themselves. A score is an
-    int, a float or a Decimal.
+    A sorted set maps each member to its score. If two members have the same score, their own values decide the order. A
+    score is an int, a float or a Decimal.
     """
 
     kind = "sorted set"
@@ -262,7 +263,7 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         return call_store(self.store.sorted_set_default, self.name, checked_key(member), score)
 
     def update(self, other: Any = (), /, **others: Any) -> None:
-        """Update like dict.update, atomically: one log entry."""
+        """Update like dict.update, in one atomic write."""
         call_store(self.store.sorted_put, self.name, dict(other, **others))
 
     def clear(self) -> None:
@@ -275,7 +276,7 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
 
     def rank(self, member: T, *, reverse: bool = False) -> int:
         """Return the rank of the member: 0 for the lowest score, or for the highest score if `reverse` is set. Raises
-        KeyError.
+        KeyError if the member is missing.
         """
         rank, count = call_store(self.store.sorted_rank, self.name, checked_key(member))
         if rank < 0:
@@ -291,18 +292,24 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         return self.slice(-count)[::-1] if count > 0 else []
 
     def between(self, low: Any = None, high: Any = None, *, limit: int = 1000) -> list[tuple[T, Any]]:
-        """Return at most `limit` members with scores from low to high, both inclusive, the lowest first."""
+        """Return at most `limit` members whose scores are between `low` and `high`, inclusive. The lowest score comes
+        first.
+        """
         for end in (low, high):
             if end is not None:
                 call_store(check_score, end)
         return call_store(self.store.sorted_between, self.name, low, high, limit)
 
     def pop_first(self) -> tuple[T, Any]:
-        """Remove and return the member with the lowest score, and the score. Raises KeyError."""
+        """Remove and return the member with the lowest score, as a (member, score) pair. Raises KeyError if the set is
+        empty.
+        """
         return self._pop(False)
 
     def pop_last(self) -> tuple[T, Any]:
-        """Remove and return the member with the highest score, and the score. Raises KeyError."""
+        """Remove and return the member with the highest score, as a (member, score) pair. Raises KeyError if the set is
+        empty.
+        """
         return self._pop(True)
 
     popitem = pop_last

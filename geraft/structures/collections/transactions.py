@@ -72,7 +72,9 @@ class Transaction:
         self._puts.append((queue, [value], priority, delay_seconds))
 
     def parts(self) -> tuple[list[DictGuard], list[DictChange], list[Put]]:
-        """Return the guards, changes and messages for a command. Raises Refused for an invalid name."""
+        """Return what a commit sends to the cluster: the values that were read, the changes of dicts, and the messages
+        for queues. Raises Refused if a dict or queue has an invalid name.
+        """
         guards = [guard for one in self._dicts.values() for guard in one.guards()]
         changes = [change for one in self._dicts.values() for change in one.changes()]
         if self._store._geraft_link_or_none() is not None:  # below STRICT_LEVEL the nodes would apply a part of it
@@ -90,7 +92,8 @@ class Transaction:
         return call_store(self._store.dicts_change, guards, changes)
 
     def commit_in_steps(self) -> bool:
-        """Commit with a separate log entry for each message, which works at any feature level.
+        """Commit the transaction, with a separate log entry for each queue message. This also works in a cluster whose
+        nodes run older releases of geraft.
 
         After an error, call this method again to write the remaining messages.
         """

@@ -13,7 +13,7 @@ from geraft.watches.notifications import wait_for
 
 
 class Barrier(ClaimHandle):
-    """Blocks callers until `parties` of them have arrived; with the interface of threading.Barrier.
+    """A barrier with the interface of threading.Barrier. Callers block until their number reaches `parties`.
 
         number = store.barrier("loaded", 3).wait()
 
@@ -121,12 +121,13 @@ class Barrier(ClaimHandle):
 
 
 class DoubleBarrier(ClaimHandle):
-    """Lets callers begin a block together, and leave it together.
+    """Lets callers enter a `with` block together, and leave it together.
 
         with store.double_barrier("step 1", 3):
             ...
 
-    The block begins when `parties` callers have arrived, and ends when all of them have finished or died.
+    Callers enter the `with` block when their number reaches `parties`. They leave it when all of them have finished or
+    died.
     """
 
     kind = "double barrier"
@@ -147,7 +148,7 @@ class DoubleBarrier(ClaimHandle):
     def release(self, timeout_seconds: float | None = None) -> None:
         """Leave the barrier, and block until all other parties have left, for at most timeout_seconds.
 
-        Raises LeaseLost if the claim lease of this process had ended before.
+        Raises LeaseLost if this process had already lost its place in the barrier.
         """
         super().release()
         deadline = deadline_after(timeout_seconds)

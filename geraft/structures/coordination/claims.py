@@ -36,10 +36,11 @@ RELEASE_SECONDS = 5.0
 
 
 class ClaimHandle(StructureHandle[ClaimCommands]):
-    """The base class of structures that a caller holds under a claim lease. A thread of this process renews the claim
-    lease.
+    """The base class of locks and other structures that a caller acquires and releases. The caller's right to the
+    structure, called a claim lease, expires unless it is renewed. A thread of this process renews it.
 
-    Within a process, all handles with the same name and Structures object share their claim leases.
+    Within a process, objects with the same name share what they hold, if they come from the same Structures object. For
+    example, you can acquire a lock through one Lock object, and release it through another.
     """
 
     exclusive: ClassVar[bool] = True
@@ -49,8 +50,9 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     retakes_lost_place: ClassVar[bool] = True
     """Whether a waiting caller queues again if the claim lease of its waiting claim has expired."""
     may_read_stale: ClassVar[bool] = False
-    """Whether this kind of structure allows the consistency "stale". Locks do not, because a held lock could seem free
-    in a stale read."""
+    """Whether this kind of structure allows the consistency "stale", which reads a copy that may be out of date. Locks
+    do not allow it, because a held lock could seem free in such a copy.
+    """
     not_held: ClassVar[str] = ""
     """The error message for a release() without a held claim, if the corresponding class in `threading` defines one."""
     limit = 0
@@ -62,8 +64,9 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
     @property
     def token(self) -> Token:
-        """The fencing token of the caller's claim lease. Raises LeaseLost if the claim lease may have ended, as check()
-        does."""
+        """The caller's fencing token, a value that is higher for each later holder. Raises LeaseLost if the caller may
+        no longer be a holder.
+        """
         lease = self._lease()
         lease.check()
         assert lease.token is not None
@@ -71,28 +74,29 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
     @property
     def lost(self) -> bool:
-        """Whether the caller has acquired a claim and not released it, but its claim lease may have ended."""
+        """Whether the caller may have lost a lock or similar structure that it has acquired and not yet released."""
         lease = self._own()
         return lease is not None and not lease.holds
 
     def check(self) -> None:
-        """Raises LeaseLost if the claim lease may have ended, and RuntimeError if the caller holds nothing. Does not
-        block.
+        """Raise LeaseLost if the caller may have lost the lock or similar structure. Raises RuntimeError if the caller
+        has not acquired it. Does not block.
 
         During a long task, call this method before each step that must not run concurrently with another holder.
         """
         self._lease().check()
 
     def acquire(self) -> bool:
-        """Block until the claim is granted."""
+        """Block until the caller holds the lock or similar structure."""
         return self._take(None)
 
     def release(self) -> None:
-        """Release the claim that this thread acquired last.
+        """Release the lock or similar structure. This undoes the latest acquire() of this thread.
 
-        If this thread holds no claim, the method releases a claim of another thread of the process. An RLock does not
-        allow that. Raises RuntimeError if no claim is held, and LeaseLost if the claim lease had already ended. The
-        claim is released even if a signal handler raises during the call, for example at a time limit.
+        If this thread has acquired nothing, the method undoes an acquire() of another thread in the process. An RLock
+        does not allow that. Raises RuntimeError if there is nothing to release, and LeaseLost if the caller had already
+        lost the lock or similar structure. The release takes place even if a signal handler raises during the call, for
+        example at a task's time limit.
         """
         lease: Lease | None = None
         depth: int | None = None

@@ -62,7 +62,7 @@ class Election(_Named):
     kind = "election"
 
     def acquire(self, timeout_seconds: float | None = None) -> bool:
-        """Stand for election, and block until elected, for at most timeout_seconds; return whether this candidate was
+        """Become a candidate, and wait for at most timeout_seconds to be elected. Return whether this candidate was
         elected.
         """
         return self._take(deadline_after(timeout_seconds), self.member)
@@ -74,7 +74,9 @@ class Election(_Named):
         self.release()
 
     def run(self, lead: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function once elected, and resign when it ends. Returns its result."""
+        """Wait until this candidate is elected, call the function, and resign when the function ends. Returns the
+        function's result.
+        """
         with self:
             return lead(*args, **kwargs)
 
@@ -94,7 +96,7 @@ class Election(_Named):
 
 
 class Party(_Named):
-    """Group membership: each member is listed while its process lives, or until it leaves.
+    """A group that processes can join. A member is listed until it leaves or its process dies.
 
         with store.party("workers", "host-3") as workers:
             share = len(workers)
@@ -107,15 +109,17 @@ class Party(_Named):
     exclusive = False
 
     def acquire(self) -> bool:
-        """Join the party; blocks until other processes can see this member. Joining again changes nothing."""
+        """Join the group, and block until other processes can see this member. Joining again changes nothing."""
         return self._own() is not None or self._take(None, self.member)
 
     def join(self) -> None:
-        """Join, as at the start of a with block."""
+        """Join the group, which also happens at the start of a `with` block."""
         self.acquire()
 
     def leave(self) -> None:
-        """Leave, as at the end of a with block; does nothing if this member has not joined."""
+        """Leave the group, which also happens at the end of a `with` block. Does nothing if this member has not
+        joined.
+        """
         if self._own() is not None:
             self.release()
 

@@ -137,7 +137,9 @@ class Lease:
 
 
 class LeasedItem:
-    """An item, such as a message or a slot, that a caller holds while this process renews its claim lease."""
+    """An item that is reserved for one caller, such as a queue message or a run of a scheduled job. This process keeps
+    renewing the reservation (the claim lease).
+    """
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease

@@ -93,7 +93,8 @@ class RateLimiter(StructureHandle[LimiterCommands]):
     def acquire(
         self, amount: float = 1, *, blocking: bool = True, timeout: float | None = None, key: Any = None
     ) -> bool:
-        """Block until the amount is allowed; return False at once if that would take longer than `timeout` seconds.
+        """Block until the rate limit allows `amount` more calls. Return False at once if that would take longer than
+        `timeout` seconds.
 
         Callers are served in FIFO order.
         """
@@ -107,5 +108,5 @@ class RateLimiter(StructureHandle[LimiterCommands]):
         return wait >= 0
 
     def left(self, key: Any = None) -> float:
-        """Return the amount that is allowed now without a wait."""
+        """Return how many calls the rate limit allows now without a wait."""
         return call_store(self.store.limiter_left, self.name, checked_key(key), self.limit, self.seconds)

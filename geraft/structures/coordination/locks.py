@@ -18,28 +18,31 @@ class Lock(ClaimHandle):
 
     Waiters get the lock in FIFO order. The holder has a claim lease: a right to the lock that expires unless it is
     renewed. A thread of the process renews the claim lease for as long as the lock is held. If the process dies, the
-    lock is released after lease_seconds. If the cluster can't be reached for most of lease_seconds, the lock is lost:
-    `lost` is true, `check` and the end of the with block raise LeaseLost, and the signal lease_lost is sent.
+    lock is released after lease_seconds. If the cluster can't be reached for most of lease_seconds, this process loses
+    the lock. The attribute `lost` is then true, and geraft sends its signal lease_lost. Calling check() or leaving the
+    `with` block raises LeaseLost.
 
-    A holder treats its claim lease as valid for 82% of lease_seconds, counted from the moment before it sent the
-    request. This margin tolerates clocks whose speeds differ by 10%.
+    A process relies on its lock for only 82% of lease_seconds, counted from just before it asked to acquire or renew
+    the lock. This margin keeps the lock safe even if the speeds of the machines' clocks differ by 10%.
 
-    A `with` block releases the lock no matter when an exception interrupts it, such as Ctrl-C, gevent.Timeout or the
-    time limit of a task queue. Without a `with` block, your code has to handle exceptions that arrive just after
-    acquire() and just before release(). An interrupted acquire() may already have been granted the lock. It waits for
-    up to a second to release the lock, and then raises the exception.
+    Some exceptions can arrive at any moment, such as Ctrl-C, gevent.Timeout or the time limit of a task queue. A `with`
+    block releases the lock no matter when such an exception arrives. Without a `with` block, your code has to handle
+    exceptions that arrive just after acquire() and just before release(). If an exception interrupts acquire(), the
+    cluster may already have granted the lock. So acquire() spends up to a second releasing the lock before it raises
+    the exception.
     """
 
     kind = "lock"
     not_held = "release unlocked lock"
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Block until the lock is held, for at most `timeout` seconds, -1 for no limit; return whether it is held.
+        """Wait for the lock for at most `timeout` seconds, and return whether it was acquired. A timeout of -1 means no
+        limit.
 
         The timeout limits the wait for other holders. The wait for the cluster's answer has the usual time limit of a
         call (5 s by default). That limit also applies with blocking=False, because a leader may have to be elected
-        first. If the cluster does not answer, this raises the errors of a command, such as NoLeader; the lock is not
-        held then.
+        first. If the cluster does not answer, the lock is not acquired, and the method raises the same errors as any
+        write, such as NoLeader.
         """
         if not blocking and timeout != -1:
             raise ValueError("can't specify a timeout for a non-blocking call")
@@ -75,7 +78,7 @@ class RLock(Lock):
 class Semaphore(ClaimHandle):
     """A lock for up to `value` holders at a time, with the interface of threading.BoundedSemaphore.
 
-    All callers must pass the same value.
+    All callers must pass the same `value` (the number of permits) for one semaphore.
     """
 
     kind = "semaphore"

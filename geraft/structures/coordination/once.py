@@ -201,7 +201,9 @@ class OnceCommands(LeaseCommands):
 
     @query
     def once_slots(self, name: str) -> tuple[float, list[float], list[float]]:
-        """Return the last slot taken, the running ones, and the unfinished ones."""
+        """Return the scheduled times of the last run that started, of the runs in progress, and of the runs that never
+        finished.
+        """
         held = self._find(OnceState, name)
         if held is None:
             return 0.0, [], []
@@ -225,7 +227,8 @@ def is_taken(last: float, slot: float, apart_seconds: float) -> bool:
 class Slot(LeasedItem):
     """A time at which the job is to run, assigned to this process.
 
-    `token` is a fencing token, which is higher for each later slot.
+    The attribute `token` increases with each run of the job, so another system can use it to reject writes from an
+    older run.
     """
 
     def __init__(self, when: datetime, lease: Lease) -> None:
@@ -237,7 +240,9 @@ class Slot(LeasedItem):
 
 
 class Slots(NamedTuple):
-    """The slots of a job: the last one taken, the running ones, and those that were never finished."""
+    """The scheduled times of a job's runs: the last run that started, the runs in progress, and the runs that never
+    finished.
+    """
 
     last: datetime
     running: list[datetime]
@@ -251,7 +256,8 @@ class Once(StructureHandle[OnceCommands]):
         nightly.run(make_report)  # blocks; calls make_report(slot) for each slot assigned to this process
 
     schedule: a cron expression (needs the extra `cron`), or an interval in seconds or as a timedelta. Each scheduled
-    time is called a slot. The slots of an interval are its multiples since 1970.
+    time is called a slot. Intervals are counted from the start of 1970, so an interval of 60 seconds has a slot at
+    every full minute.
     missed: what happens to slots that no process could take in time. "skip" runs the last missed slot if it is at most
     late_seconds old, "latest" runs the last missed slot however old it is, and "all" runs every missed slot.
 
@@ -259,13 +265,13 @@ class Once(StructureHandle[OnceCommands]):
     again=True, another process then repeats the job. Otherwise the slot is listed in slots().unfinished. If the job
     raises, SystemExit included, the error is logged, and the slot counts as finished.
 
-    Without a schedule, an external scheduler supplies the times: see `at`.
+    If an external scheduler decides when the job runs, omit `schedule`, and call at() for each run.
 
     A job first runs at the next scheduled time after its registration. time_zone is UTC by default, and all machines
     need the same time zone data. When daylight saving time ends, one hour occurs twice. A job with a fixed time of day
     runs only in the first of these hours, while a schedule such as `*/20 * * * *` runs in both. When daylight saving
-    time begins, a job in the skipped hour runs at the end of that hour. If a majority of the nodes had wrong clocks
-    that are then corrected, the job continues by the correct time, and no slot is repeated.
+    time begins, a job in the skipped hour runs at the end of that hour. If the clocks of a majority of the nodes were
+    wrong and are corrected, the job follows the corrected time. It does not run twice for the same scheduled time.
     """
 
     kind = "once"
@@ -299,7 +305,7 @@ class Once(StructureHandle[OnceCommands]):
         self._stopped = False
 
     def run(self, job: Callable[[Slot], object]) -> None:
-        """Call the job for each slot that is assigned to this process, until stop() is called."""
+        """Call `job` at each scheduled time that is assigned to this process, until stop() is called."""
         for slot in self:
             try:
                 job(slot)
@@ -309,7 +315,9 @@ class Once(StructureHandle[OnceCommands]):
                 log.exception("the job %s failed at its slot %s", self.name, slot.time)
 
     def stop(self) -> None:
-        """Take no more slots: run() returns when the current job ends. Safe in any thread."""
+        """Start no further runs of the job in this process. run() returns when the current job ends. Safe in any
+        thread.
+        """
         self._stopped = True
         sleeper = self._sleeper
         if sleeper is not None:
@@ -317,7 +325,9 @@ class Once(StructureHandle[OnceCommands]):
             finish([sleeper], [None])
 
     def slots(self) -> Slots:
-        """Return the last slot taken, the running ones, and the unfinished ones."""
+        """Return the scheduled times of the last run that started, of the runs in progress, and of the runs that never
+        finished.
+        """
         last, running, unfinished = call_store(self.store.once_slots, self.name)
         when = self._schedule.when
         return Slots(when(last), [when(one) for one in running], [when(one) for one in unfinished])
@@ -348,22 +358,23 @@ class Once(StructureHandle[OnceCommands]):
     def at(
         self, moment: datetime, *, apart_seconds: float = 0.0, running_max: int = 0, timeout_seconds: float = 30.0
     ) -> Iterator[Slot | None]:
-        """Assign a time from an external scheduler to one process. The context manager returns the slot in that
-        process, and None in all others.
+        """Choose one process to run the job for `moment`, a time that comes from an external scheduler. The context
+        manager returns a Slot in the chosen process, and None in all others.
 
             with store.once("report").at(moment) as slot:
                 if slot is not None:
                     make_report()
 
-        The first process that asks gets the slot.
+        The first process that calls at() for a given `moment` is chosen to run the job.
 
-        apart_seconds: the minimum time between the last slot and this one. Use it if the scheduler's times differ
-        slightly between processes.
-        running_max: the maximum number of slots that may run at once, 0 for no limit. At this limit, no process gets
-        the slot.
+        apart_seconds: the minimum time between the `moment` of the previous run and this `moment`. Use it if the
+        scheduler's times differ slightly between processes.
+        running_max: the maximum number of runs that may be in progress at once, 0 for no limit. If the limit is
+        reached, no process runs the job for this `moment`.
 
-        Blocks until `moment` has come and the cluster has answered. After timeout_seconds without success, it raises
-        the errors of a command. If the block raises, the slot is unfinished.
+        Blocks until `moment` has come and the cluster has answered. If that takes longer than timeout_seconds, the call
+        raises the same errors as any write, such as NoLeader or `Refused`. If your `with` block raises, the cluster
+        records the run as not finished, and lists its time in slots().unfinished.
         """
         deadline = monotonic() + timeout_seconds
         slot = moment.timestamp()

@@ -32,7 +32,8 @@ class QueueGroup(Generic[T]):
         group = QueueGroup([store.queue("urgent"), store.queue("other")])
         for message in group.take_many(10): ...
 
-    Earlier queues take precedence. With take_turns=True, the queues are served round-robin instead.
+    Queues that come first in the list are served first. With take_turns=True, the queues are served round-robin
+    instead.
     """
 
     def __init__(self, queues: Iterable[Queue[T]], *, take_turns: bool = False) -> None:
@@ -51,12 +52,12 @@ class QueueGroup(Generic[T]):
         """Take up to `count` messages from one of the queues, like Queue.take_many(). Waits for at most `timeout`
         seconds.
 
-        Callers with a timeout of a second or more get messages in FIFO order. The call keeps waiting while the cluster
-        can't be reached. Raises queue.Empty after the timeout, and after stop().
+        Waiting callers are served in the order of their arrival, provided that their timeout is at least a second. The
+        call keeps waiting while the cluster can't be reached. Raises queue.Empty after the timeout, and after stop().
 
         acknowledge: processed messages to acknowledge, like Queue.acknowledge_many(). They must all belong to one
-        cluster. They are acknowledged in the same log entry as the first attempt to take messages. If the claim leases
-        of some had already ended, a warning is logged, and these messages are delivered again.
+        cluster. They are acknowledged in the same log entry as the first attempt to take messages. If some of them were
+        no longer reserved for this caller, a warning is logged, and these messages are delivered again.
         """
         deadline = deadline_after(timeout) if block else 0
         take = self._new_take(count, deadline)

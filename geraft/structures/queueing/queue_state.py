@@ -39,7 +39,7 @@ Also from this level on, a delivery does not count as an attempt if the caller i
 
 
 class Sizes(NamedTuple):
-    """The numbers of messages that are ready, delayed, taken and dead."""
+    """The numbers of messages that are ready, delayed, taken by workers, and dead (out of delivery attempts)."""
 
     ready: int
     delayed: int

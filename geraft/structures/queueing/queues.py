@@ -34,7 +34,7 @@ LEASE_SECONDS = 30.0
 
 
 class DeadLetter(NamedTuple, Generic[T]):
-    """A message that has used up its delivery attempts.
+    """A message that the queue no longer delivers, because attempts_max deliveries have failed.
 
     number: the message's id, for retry_dead() and bury_dead().
     why: the error text from the last worker that took the message.
@@ -47,12 +47,14 @@ class DeadLetter(NamedTuple, Generic[T]):
 
 
 class Message(LeasedItem, Generic[T]):
-    """A message that this caller has taken. Its claim lease is renewed while this process lives.
+    """A message that this caller has taken. The message is reserved for the caller, and this process keeps renewing the
+    reservation (the claim lease) while it lives.
 
-    Used as a context manager, the message is acknowledged at the end of the block, or given back if the block raises.
+    Used as a context manager, the message is acknowledged at the end of the block, or returned to the queue if the
+    block raises.
 
-    If this object is deleted before its value was read, the message is released to the queue. That can happen when a
-    signal handler raises an exception.
+    If this object is garbage-collected before your code has read `value`, the message returns to the queue. That can
+    happen when an exception from a signal handler interrupts your code.
     """
 
     def __init__(self, queue: Queue[T], lease: Lease, value: T, attempt: int) -> None:
@@ -60,11 +62,11 @@ class Message(LeasedItem, Generic[T]):
         self._value = value
         self._carrier: Carrier | None = None
         self.attempt = attempt
-        """The number of this delivery attempt, starting at 1. Deliveries that were released are not counted."""
+        """The number of this delivery attempt, starting at 1. Deliveries that ended with release() are not counted."""
         self.queue = queue
         self._ends_with_object = False
         self.is_settled = False
-        """Whether the message was acknowledged, given back or released."""
+        """Whether the message was acknowledged, or returned to the queue with give_back() or release()."""
 
     def __repr__(self) -> str:
         return f"<message of {self.queue!r}, attempt {self.attempt}: {self._value!r}>"
@@ -83,11 +85,12 @@ class Message(LeasedItem, Generic[T]):
 
     @property
     def ends_with_object(self) -> bool:
-        """Whether the message is released when this object is deleted, even if its value was already read.
+        """Whether the message returns to the queue when this object is garbage-collected, even if its value was already
+        read.
 
-        If True, this process keeps the message during a cluster outage of any length, just like a message in a `with`
-        block. In a cluster with a single voter, however, the process loses the message if the outage is longer than the
-        claim lease.
+        If ends_with_object is True, the message stays reserved for this process during a cluster outage of any length,
+        just like a message in a `with` block. In a cluster with a single voter, however, the process loses the message
+        if the outage is longer than the queue's lease_seconds.
         """
         return self._ends_with_object
 
@@ -96,19 +99,20 @@ class Message(LeasedItem, Generic[T]):
         self._ends_with_object = self._lease.outlasts_outages = ends
 
     def acknowledge(self, change: Callable[[Transaction], object] | None = None) -> None:
-        """Mark the message as processed, and delete it. Raises LeaseLost if the claim lease had already ended.
+        """Mark the message as processed, and delete it. Raises LeaseLost if the message was no longer reserved for this
+        caller.
 
         change: a transaction function, like the one for store.transact(). Its changes are applied in the same log entry
         as the acknowledgement, and only if this caller still holds the message. If the function raises, or its changes
-        are rejected, the caller still holds the message. In a Worker, that log entry also takes the next message, so
-        call acknowledge() last.
+        are rejected, the caller still holds the message. In a Worker, the same log entry also reserves the worker's
+        next message, so make acknowledge() the last step of your code.
 
-        If the cluster does not answer for the duration of a claim lease, this raises OutcomeUnknown. Once the cluster
-        is reachable again, this process acknowledges the message in the background, or gives it back if `change` was
-        passed. A Worker does not raise, but waits for the cluster.
+        If the cluster does not answer within the queue's lease_seconds, this method raises OutcomeUnknown. Once the
+        cluster is reachable again, this process acknowledges the message in the background. If you passed `change`, it
+        returns the message to the queue instead. A Worker does not raise, but waits for the cluster.
 
-        If the cluster's answer is lost and the claim lease ends before the retry, this method returns normally, but the
-        message is delivered again.
+        This method retries if it gets no answer from the cluster. If the caller's reservation of the message expires
+        before the retry, the method returns normally, but the message is delivered again.
         """
         take = self._carrier.next_take() if self._carrier is not None and change is not None else None
         self._acknowledge(change, take)
@@ -159,16 +163,15 @@ class Message(LeasedItem, Generic[T]):
     def give_back(self, *, delay_seconds: float = 0, why: str = "") -> None:
         """Return the message to the queue after a failed attempt. It is delivered again after delay_seconds.
 
-        why: the error text that is stored if the message becomes a dead letter.
+        why: the error text that is stored with the message if this was its last allowed attempt.
         """
         check_seconds(delay_seconds)
         self._lease.ending = "queue_give_back", delay_seconds, why if type(why) is str else ""
         return_all([self], lambda store: call_store(store.queue_give_back, *self._claim, delay_seconds, why))
 
     def release(self, *, delay_seconds: float = 0) -> None:
-        """Return the unprocessed message to the queue, for delivery after delay_seconds. This delivery does not
-        count
-        as an attempt.
+        """Return the unprocessed message to the queue, for delivery after delay_seconds. The current delivery does not
+        count towards attempts_max.
 
         If the cluster can't be reached, this method raises an error. The process then releases the message in the
         background once the cluster is reachable again.
@@ -199,8 +202,8 @@ class Message(LeasedItem, Generic[T]):
 
 
 class Queue(StructureHandle[ExchangeCommands], Generic[T]):
-    """A replicated queue with the interface of queue.Queue, plus take(), whose messages survive the death of a
-    worker.
+    """A replicated queue with the interface of queue.Queue. It also has the method take(), which gets a message in such
+    a way that it is not lost if the worker dies.
 
         jobs = store.queue("jobs")
         jobs.put({"order": 5})
@@ -208,21 +211,23 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         with jobs.take() as job:  # blocks until there is a message
             carry_out(job.value)
 
-    Delivery is at least once: if a worker dies, or its block raises, the message is delivered again. So make the work
-    safe to repeat, or store the message's `token` with the results. That fencing token is higher for each later
-    delivery.
+    Delivery is at least once: if a worker dies, or its `with` block raises, the message is delivered again. So make the
+    work safe to repeat, or store the message's `token` with the results. The token increases with each delivery, so you
+    can tell which results are the newest.
 
     maxsize: the maximum number of messages, as in queue.Queue.
-    attempts_max: the number of unacknowledged deliveries after which a message becomes a dead letter; 0 for no limit.
+    attempts_max: the number of unacknowledged deliveries after which a message is set aside as a dead letter; 0 for no
+    limit.
 
-    Each call applies the limits of its own Queue object, so pass the same limits everywhere.
+    Each Queue object applies the `maxsize` and attempts_max that it was created with, so pass the same values in all
+    processes.
 
     `put` assigns its message to the idle worker that has waited longest. If that worker was killed in the last 10 s,
-    the message is delivered again 10 s later, and the lost delivery counts as an attempt. Queues with attempts_max=1
-    therefore never assign messages in this way.
+    the message is delivered again 10 s later, and the lost delivery counts as an attempt. With attempts_max=1, that
+    would use up the only attempt, so `put` does not assign the messages of such a queue.
 
-    While the cluster has no majority, a `with` block or Worker keeps its message, and check() raises until the claim
-    lease is renewed.
+    While the cluster has no majority, a message that is being processed in a `with` block or a Worker stays reserved.
+    However, message.check() raises LeaseLost until the process can renew the reservation.
     """
 
     kind = "queue"
@@ -257,7 +262,7 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         priority: messages with the lowest priority value are delivered first.
         delay_seconds: the time that must pass before the message is delivered.
 
-        After OutcomeUnknown, the message may or may not have been added. A queue from
+        If the call raises OutcomeUnknown, the message may or may not have been added. A queue from
         store.with_options(exactly_once=True) retries the call safely.
         """
         self.put_many([item], block, timeout, priority=priority, delay_seconds=delay_seconds)
@@ -287,7 +292,7 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
             raise Full
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
-        """Remove and return the next message; wait for one for at most `timeout` seconds. Raises queue.Empty.
+        """Remove and return the next message. Raises queue.Empty if no message is ready within `timeout` seconds.
 
         The message is lost if this process dies before it has processed it. Use `take` where that must not happen.
         """
@@ -301,20 +306,20 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
             return message.value
 
     def put_nowait(self, item: T) -> None:
-        """Add a message without waiting for room. Raises queue.Full."""
+        """Add a message without waiting for room. Raises queue.Full if the queue is full."""
         self.put(item, block=False)
 
     def get_nowait(self) -> T:
-        """Remove and return the next message without waiting for one. Raises queue.Empty."""
+        """Remove and return the next message without waiting for one. Raises queue.Empty if no message is ready."""
         return self.get(block=False)
 
     def qsize(self) -> int:
-        """Return the number of messages that are ready or delayed."""
+        """Return the number of messages that wait for delivery, including delayed messages."""
         ready, delayed, _, _ = call_store(self.store.queue_sizes, self.name)
         return ready + delayed
 
     def empty(self) -> bool:
-        """Return whether no message is ready or delayed."""
+        """Return whether the queue has no waiting messages. A delayed message counts as waiting."""
         return not self.qsize()
 
     def full(self) -> bool:
@@ -324,16 +329,18 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     def task_done(self) -> None:
         """Report that a message from get() is processed, so that join() can return.
 
-        Raises ValueError if no such message is outstanding.
+        Raises ValueError if no message from get() is still waiting for its task_done() call.
 
-        If a worker dies before this call, `join` blocks until an hour after the last `get`. Messages from take() do not
-        have this problem.
+        If a worker dies between get() and task_done(), its message is never reported as processed. join() then blocks
+        until an hour has passed since the last get(). Messages from take() do not have this problem.
         """
         if not call_store(self.store.queue_task_done, self.name):
             raise ValueError("task_done() called too many times")
 
     def join(self) -> None:
-        """Block until all messages are processed: acknowledged, or received with `get` and reported by task_done."""
+        """Block until all messages are processed. A message from take() must be acknowledged, and a message from get()
+        must be reported with task_done().
+        """
         wait_for(
             lambda: not call_store(self.store.queue_unfinished, self.name) or None,
             ("queue done", self.name),
@@ -344,38 +351,38 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     # Delivery at least once
 
     def take(self, block: bool = True, timeout: float | None = None) -> Message[T]:
-        """Take the next message under a claim lease, which a thread of this process renews until the message is
-        processed.
+        """Reserve the next message for this caller, and return it. A background thread renews the reservation (the
+        claim lease) until the message is processed.
 
-        Waits for at most `timeout` seconds. Raises queue.Empty.
+        Waits for at most `timeout` seconds, and raises queue.Empty if no message is ready by then.
         """
         return self._take(_deadline(block, timeout))[0]
 
     def take_many(self, count: int, block: bool = True, timeout: float | None = None) -> list[Message[T]]:
-        """Take up to `count` messages in one log entry, each under its own claim lease.
+        """Take up to `count` messages in one log entry. Each message is reserved separately, as with take().
 
         Returns fewer messages if their values together exceed 4 MiB. Waits for the first message for at most `timeout`
-        seconds. Raises queue.Empty.
+        seconds, and raises queue.Empty if no message is ready by then.
         """
         return self._take(_deadline(block, timeout), count)
 
     def acknowledge_many(self, messages: Iterable[Message[T]]) -> list[Message[T]]:
-        """Acknowledge messages of this queue in one log entry. Returns the messages whose claim leases had already
-        ended.
+        """Acknowledge messages of this queue in one log entry. Returns the messages that could not be acknowledged,
+        because they were no longer reserved for this caller.
 
-        If the cluster does not answer for the duration of a claim lease, this raises OutcomeUnknown. The process then
-        acknowledges the messages in the background once the cluster is reachable again.
+        If the cluster does not answer within the queue's lease_seconds, this method raises OutcomeUnknown. The process
+        then acknowledges the messages in the background once the cluster is reachable again.
         """
         given = list(messages)
         return (acknowledge_all(given) or []) if given else []
 
     def release_many(self, messages: Iterable[Message[T]], *, delay_seconds: float = 0) -> None:
-        """Return unprocessed messages of this queue in one log entry, like Message.release."""
+        """Put unprocessed messages back into this queue in one log entry, like Message.release."""
         if given := list(messages):
             release_all(given, delay_seconds)
 
     def clear(self) -> int:
-        """Remove all messages that are ready or delayed; return their number."""
+        """Remove all waiting messages, including delayed messages. Return how many were removed."""
         return call_store(self.store.queue_clear, self.name)
 
     def _take(self, deadline: float | None, count: int = 1) -> list[Message[T]]:
@@ -393,7 +400,7 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         raise Empty
 
     def sizes(self) -> Sizes:
-        """Return the numbers of ready, delayed, taken and dead messages."""
+        """Return how many messages are ready, delayed, taken by workers, and dead (out of delivery attempts)."""
         return Sizes(*call_store(self.store.queue_sizes, self.name))
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
@@ -402,11 +409,15 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         return (DeadLetter(*one) for one in read)
 
     def retry_dead(self, *numbers: int) -> int:
-        """Move the given dead letters, or all of them, back to the queue; return how many were moved."""
+        """Move dead letters (messages that have used up their attempts) back to the queue, and return how many were
+        moved. Without arguments, all dead letters are moved.
+        """
         return call_store(self.store.queue_revive, self.name, [*map(index, numbers)] or None)
 
     def bury_dead(self, *numbers: int) -> int:
-        """Delete the given dead letters, or all of them; return how many were deleted."""
+        """Delete dead letters (messages that have used up their attempts), and return how many were deleted. Without
+        arguments, all dead letters are deleted.
+        """
         return call_store(self.store.queue_bury, self.name, [*map(index, numbers)] or None)
 
 

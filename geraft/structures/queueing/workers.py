@@ -40,11 +40,12 @@ class Worker(Generic[T]):
         worker.run()  # returns after SIGTERM or SIGINT, once the current message is processed
 
     carry_out: the function that is called with each message. When the function returns, the worker acknowledges the
-    message, unless the function has already acknowledged it or returned it to the queue. The same log entry takes the
-    next message. If the function raises anything, SystemExit included, the worker logs the error and continues. The
-    message is then delivered again after one second, then after two, four and so on, up to an hour.
+    message, unless the function has already acknowledged it or returned it to the queue. The worker acknowledges one
+    message and takes the next in a single write. If the function raises anything, SystemExit included, the worker logs
+    the error and continues. The message is then delivered again after one second, then after two, four and so on, up to
+    an hour.
 
-    queues: the queues to read. Earlier queues take precedence, unless take_turns is set.
+    queues: the queues to read. Queues that come first in the list are served first, unless take_turns is set.
     threads: the number of messages that are processed at a time. With threads=1, run() uses the calling thread.
 
     While the cluster can't be reached, the worker keeps its messages and waits. After stop(), it waits for about five
@@ -70,12 +71,12 @@ class Worker(Generic[T]):
 
     @property
     def is_stopped(self) -> bool:
-        """Whether stop() was called, or a signal has arrived."""
+        """Whether stop() was called, or SIGTERM or SIGINT has arrived."""
         return self._group.is_stopped
 
     def waits_for_cluster(self) -> bool:
-        """Return whether the worker still retries writing the outcome of a processed message. It gives up
-        FAREWELL_SECONDS after stop().
+        """Return whether the worker would keep waiting for an unreachable cluster in order to report a processed
+        message. It stops waiting five minutes (FAREWELL_SECONDS) after stop().
         """
         return monotonic() < self._gives_up_at
 
@@ -84,9 +85,9 @@ class Worker(Generic[T]):
 
         until_empty: whether to return as soon as no message is ready.
 
-        Signals are handled only in the main thread. The second signal ends the process at once; other workers then
-        process the current messages again. If an error ends one thread, the other threads are stopped, and this method
-        raises the error.
+        Signals are handled only in the main thread. A second SIGTERM or SIGINT ends the process at once; other workers
+        then process the current messages again. If an error ends one thread, the other threads are stopped, and this
+        method raises the error.
         """
         with self._stop_on_signals():
             if self._threads == 1:
@@ -118,7 +119,9 @@ class Worker(Generic[T]):
         self._group.stop()
 
     def run_next(self, timeout: float | None = None) -> Message[T] | None:
-        """Process the next message, and return it; None if there is none within `timeout` seconds, or after stop()."""
+        """Process the next message, and return it. Returns None if no message arrives within `timeout` seconds, or
+        after stop().
+        """
         try:
             (message,) = self._group.take_many(1, timeout=timeout)
         except Empty:
@@ -128,11 +131,12 @@ class Worker(Generic[T]):
 
     @staticmethod
     def is_ended_by(error: BaseException) -> bool:
-        """Return whether an exception from carry_out is meant to end the process, and is not an error of the called
-        code.
+        """Return whether an exception from carry_out is a request to end the process, rather than a failure of that
+        function.
 
-        That is true for exceptions of signal handlers, for Ctrl-C and for the end of a greenlet. It is false for every
-        exception that the code raises itself, SystemExit and KeyboardInterrupt included.
+        The result is True for Ctrl-C, for GreenletExit, and for an exception such as SystemExit that comes from a
+        signal handler. It is False for every exception that carry_out raises itself, SystemExit and KeyboardInterrupt
+        included.
         """
         return ends_process(error)
 
