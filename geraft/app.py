@@ -16,7 +16,7 @@ class MakeSnapshot(Enum):
     COPY = "copy"
     """Snapshot the present state. The node calls copy_snapshot().
 
-    An app without that method must store the snapshot itself, before process_write() returns.
+    An app that returns COPY but has no copy_snapshot() must store the snapshot itself, before process_write() returns.
     """
     FOLD = "fold"
     """Build the snapshot from the previous one and the log, in the background."""
@@ -27,7 +27,8 @@ class LogTime(NamedTuple):
 
     elapsed_seconds: the total time for which the cluster has had a leader. Use it for durations: it never decreases,
     and no clock adjustment makes it jump. With a single voter, it also counts the time in which the node did not run.
-    wall_seconds: the Unix time, for dates. It decreases if a majority of the clocks was ahead and is corrected.
+    wall_seconds: the Unix time, for dates. It goes backwards if the clocks of a majority of the nodes were ahead, and
+    are then corrected.
     generation: a number that rises each time the cluster is recovered from a single log store or restored from a
     backup. The indexes of the lost entries are then used again, so an identifier that must stay unique needs both the
     generation and the index.
@@ -64,16 +65,16 @@ class RaftApp(ABC):
     durable_snapshots: bool = True
     """Whether stored snapshots survive the end of the process.
 
-    A node with a log on disk rejects an app that sets this to False. The node compacts its log up to the snapshots, so
-    a restart would lose the state.
+    A node with a log on disk rejects an app that sets durable_snapshots to False. The node deletes the log entries that
+    a snapshot covers, so it could not rebuild the state if a restart lost the snapshot.
     """
 
     reads_in_callers: bool = True
     """Whether process_read may run in the caller's thread or greenlet, if the read needs no other node.
 
-    This applies to callers of RaftNode.read(), and to the thread that serves the direct connection of an attached
-    process. Such reads are many times faster, but their timeout can't interrupt process_read. Set this to False if
-    process_read is slow or may hang.
+    With reads_in_callers, process_read may run in the thread that calls RaftNode.read(). It may also run in the thread
+    that receives a read directly from another process that shares the node. Such reads are many times faster, but their
+    timeout can't interrupt process_read. Set reads_in_callers to False if process_read is slow or may hang.
     """
 
     snapshots_directory: str = ""
@@ -83,7 +84,7 @@ class RaftApp(ABC):
     state_hash_version: int = 1
     """Version of the app's hash function. Increase it when a release of the app changes state_hash().
 
-    Nodes compare only hashes of the same version.
+    Two nodes compare their hashes only if they have the same state_hash_version.
     """
 
     @abstractmethod
@@ -102,9 +103,10 @@ class RaftApp(ABC):
         present, for example because of a full disk or a lost database. The node then repeats the call with growing
         pauses until it succeeds, and meanwhile goes on voting and replicating.
 
-        Every exception must leave the state unchanged, or the entry is applied twice. For that reason, store snapshots
-        in copy_snapshot(). If process_write itself stores a snapshot after it has changed the state, it must catch any
-        error of that step, and then return MakeSnapshot.NONE.
+        If process_write raises, it must leave the state unchanged. Otherwise the node's retry would make the change a
+        second time. Storing a snapshot can fail, so do that in copy_snapshot(). If process_write itself stores a
+        snapshot after it has changed the state, it must catch any error of that step, and then return
+        MakeSnapshot.NONE.
         """
 
     @abstractmethod
@@ -132,33 +134,34 @@ class RaftApp(ABC):
         """Delete the stored snapshot; no error if there is none."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
-        """Expire everything that is due at this log time. Does nothing by default.
+        """Remove the data that has expired by the given time, which comes from the log. Does nothing by default.
 
         The node calls this method on the thread of process_write, before each batch of entries that advances the log
         time. This includes entries without a command. So the same items expire at the same entry on every node.
 
-        entry_index: the first index of the batch.
+        entry_index: the index of the first entry in the batch of entries that the node is about to apply.
 
         If reads depend on the time, store the time in the state and in snapshots. An exception is handled like an
         exception of process_write. If an app overrides this method, its snapshots are made only by copy_snapshot(),
-        because fold_snapshot() gets no times.
+        because fold_snapshot() replays commands without being told their times.
         """
         return None
 
     def feature_level_raised(self, level: int) -> None:
-        """Apply the entries that follow by the rules of this feature level (docs/upgrades.md). Does nothing by
-        default.
+        """Receive the cluster's feature level, which is the version of the rules for applying log entries
+        (docs/upgrades.md). The app must use these rules for all later entries. Does nothing by default.
 
-        The node calls this method on the thread of process_write. It does so between two entries when the cluster's
-        level rises, and before the first entry after the state was installed, opened or emptied. The level is a
-        property of the log, so every node has the same level at the same entry, also on replay.
+        The node calls this method on the thread of process_write. When the cluster's feature level rises, the call
+        comes between two entries. The node also calls the method after it has installed a snapshot, opened a stored
+        state or emptied the state, before it applies the next entry. The level is recorded in the log, so every node
+        has the same level at the same entry, also on replay.
 
-        If the app's rules depend on the level, store the last value. The method is called only for levels from 2 on, so
-        use the rules of level 1 before the first call.
+        If the app's behaviour depends on the feature level, store the level that this method received last. The method
+        is called only for levels from 2 on, so use the rules of level 1 before the first call.
 
-        An exception is handled like an exception of process_write or, at the start of a node, of install_snapshot. If
-        an app overrides this method, its snapshots are made only by copy_snapshot(), because fold_snapshot() gets no
-        levels.
+        If this method raises, the node acts as if process_write had raised. During its start, the node instead acts as
+        if install_snapshot had raised. If an app overrides this method, its snapshots are made only by copy_snapshot(),
+        because fold_snapshot() replays commands without being told their feature levels.
         """
         return None
 
@@ -172,19 +175,20 @@ class RaftApp(ABC):
         return None
 
     def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
-        """Return a hash of the state after entry_index, by which the nodes detect that their states differ.
+        """Return a hash of the state after the entry at entry_index. The nodes compare these hashes to detect
+        differences between their states.
 
         Equal states must have equal hashes. The hash may be any `bytes` value. For a small state you can return its
         snapshot, provided that equal states have equal snapshots. Return None if no hash is available this time.
 
-        All nodes call this method at the same entries, every Config.state_check_entries, on the thread of
-        process_write. Later writes wait for the call. So either update the hash with each write, or return a function
-        that computes it, which the node calls in the background.
+        All nodes call this method at the same positions in the log, which are Config.state_check_entries entries apart.
+        The method runs on the same thread as process_write. Later writes wait for the call. So either update the hash
+        with each write, or return a function that computes it, which the node calls in the background.
 
-        anew: if True, compute the hash from the whole state. The node requests this after the hashes differed, because
-        an incrementally updated hash may be the cause.
+        anew: if True, compute the hash from the whole state. The node passes True after the nodes' hashes have
+        differed, because the fault may be in an incrementally updated hash and not in the state.
 
-        The state of an app without this method is not compared.
+        If the app does not define this method, the nodes do not compare their states.
         """
         return None
 
@@ -192,21 +196,24 @@ class RaftApp(ABC):
         """Receive the path of a directory beside the node's log, or "" for a log in memory. Called when the node is
         created.
 
-        An app without a configured place for its snapshots may store them in that directory. The default implementation
-        forwards the call to each attribute that is a RaftApp, so an app that wraps another app need not override it.
+        An app without a configured place for its snapshots may store them in the directory that this method receives.
+        The default implementation forwards the call to each attribute that is a RaftApp, so an app that wraps another
+        app need not override it.
         """
         for held in vars(self).values():
             if isinstance(held, RaftApp):
                 held.keep_beside(path)
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None] | None:
-        """Copy the state after entry snapshot_index in memory, and return a function that stores the copy durably.
+        """Make an in-memory copy of the state as it is after the entry at snapshot_index. Return a function that stores
+        the copy durably.
 
         The node calls this method between two calls of process_write, so writes wait for it. The returned function runs
         on another thread, concurrently with later writes.
 
-        If the method or the function raises, the node reports the error by the signal snapshot_failed and in its
-        status, and tries again at the next snapshot request. The entry stays applied and keeps its answer.
+        If copy_snapshot() or the function that it returns raises, the node reports the error by the signal
+        snapshot_failed and in its status. The node tries again at the next snapshot request. The write that requested
+        the snapshot stays applied, and its answer does not change.
 
         The default returns None, which means that the app can't copy its state or stores snapshots within
         process_write.
@@ -214,8 +221,8 @@ class RaftApp(ABC):
         return None
 
     def list_snapshots(self) -> Sequence[int]:
-        """Return the indexes of all stored snapshots. A starting node deletes the listed snapshots that it never
-        recorded.
+        """Return the indexes of all stored snapshots. At its start, the node deletes each of these snapshots that is
+        not recorded in its log store.
 
         The default returns an empty list, so snapshots that a crash has left behind are not deleted.
         """
@@ -230,21 +237,23 @@ class DiskRaftApp(RaftApp):
     its state. The records hold the last applied index, and data that must match that index, such as the sessions of
     clients.
 
-    All writes between two calls of commit() form one transaction together with the records. So after a crash the app
-    has the state and the records of one commit. That commit need not be the last one: commit() does not have to wait
-    for the disk, because the log still has the entries. If the log has dropped or replaced those entries, the node logs
-    a message and installs the newest snapshot. The app must still support snapshots, which lagging followers and log
-    compaction need.
+    The node passes its own records, such as the last applied index, to commit(). The app stores these records in one
+    transaction with all writes since the previous commit(). So after a crash, the state and the records come from the
+    same commit. commit() does not have to wait for the disk: if a crash loses the latest commits, the node applies
+    their entries again from the log. If the log has dropped or replaced those entries, the node logs a message and
+    installs the newest snapshot. The app must still support snapshots, which lagging followers and log compaction need.
 
     Two rules apply in addition to those of RaftApp:
-    1. install_snapshot() must delete all records, at the latest when it changes the state.
+    1. install_snapshot() must delete all records that commit() has stored. It must do so before it changes the state,
+       or in the same step.
     2. The function that copy_snapshot() returns must sync the state up to the snapshot's index to disk. Otherwise a
     power failure could leave a state that is older than the snapshot.
     """
 
     @abstractmethod
     def open(self) -> Mapping[str, bytes]:
-        """Open the state of the last commit and return the node's records. For a new state, return an empty mapping.
+        """Open the state that the last commit() stored, and return the records that the node has stored through
+        commit(). If there is no stored state yet, return an empty mapping.
 
         The node calls this method once at its start, after it has locked its log. Only keep_beside() is called earlier.
         """
@@ -257,9 +266,9 @@ class DiskRaftApp(RaftApp):
         name, and None deletes it. Stored records that are not named stay unchanged.
         entry_index: the index of the last entry that the commit includes.
 
-        The node calls this method after each group of entries, before their callers get an answer. If it raises, the
-        node calls it again with the same records. The app must then store the same writes, so it has to redo any writes
-        that the failed transaction rolled back.
+        The node calls this method after each group of entries, before their callers get an answer. If commit() raises,
+        the node calls it again with the same `records`. The repeated call must store the same writes as the failed
+        call. So if the failure rolled back any writes, the app has to redo them.
         """
 
     @abstractmethod

@@ -96,23 +96,25 @@ class Config:
     heartbeat_interval_seconds: float = _tunable(0.1, cluster=True)
     """Interval at which a leader sends heartbeats to each follower.
 
-    The interval doubles while there is nothing to replicate. Raise the setting for a slow network, to at most a quarter
-    of the election timeout.
+    While there is nothing to replicate, the leader doubles the heartbeat interval, up to a quarter of the election
+    timeout. On a slow network, raise heartbeat_interval_seconds to at most a quarter of the election timeout.
     """
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
     """Minimum time after the last message of its leader before a follower starts an election. Read leases and exclusive
     leases depend on it.
 
-    With a timeout below 1 s, a busy Python interpreter may cause needless elections. A leader steps down if it has had
-    no majority for this timeout plus acceptable_pause_seconds. After granting the leader a read lease or an exclusive
-    lease, a follower votes for no other node for a while: this timeout or ten heartbeat intervals, whichever is
-    shorter. When the leader's process ends, the followers hold an election at once, unless that process has ended three
-    times within ten election timeouts.
+    With an election timeout below 1 s, a busy Python interpreter may cause needless elections. A leader steps down if
+    it has not reached a majority for the election timeout plus acceptable_pause_seconds. A follower can grant the
+    leader a period in which the follower votes for no other node (a read lease or an exclusive lease). That period is
+    the election timeout or ten heartbeat intervals, whichever is shorter. When the leader's process ends, the followers
+    hold an election at once. They do not do so if that process has ended three times within ten election timeouts.
     """
     phi_threshold: float = _tunable(8.0)
-    """Threshold of the phi accrual failure detector, at which a follower suspects that the leader has failed.
+    """How sure a follower must be before it suspects that the leader has failed. The value is a threshold for phi, the
+    output of the phi accrual failure detector.
 
-    Phi is -log10 of the probability that a working leader stays silent for so long.
+    A follower estimates the probability p that a working leader would stay silent for as long as its leader has. Phi is
+    `-log10(p)`, so a phi of 8 means a probability of one in 100 million.
     """
     phi_deviation_min_seconds: float = _tunable(0.1)
     """Minimum standard deviation assumed for the arrival times of heartbeats, however regular they were."""
@@ -129,13 +131,14 @@ class Config:
     inflight_bytes_max: int = _tunable(32 * MIB)
     """Maximum number of unacknowledged bytes of AppendEntries per peer. One message may exceed it."""
     uncommitted_bytes_max: int = _tunable(128 * MIB)
-    """Maximum total size of uncommitted proposals. Beyond it the leader drops new proposals.
+    """Maximum total size of the writes that wait for a majority. Beyond it, the leader refuses new writes.
 
-    A single proposal may exceed the limit. Commands over 64 KiB wait as long as 4 MiB are uncommitted, so that small
-    commands can overtake them.
+    A single proposed write may exceed uncommitted_bytes_max. While 4 MiB of writes are uncommitted, the leader holds
+    back commands over 64 KiB, so that small commands can overtake them.
     """
     cache_bytes_max: int = _tunable(8 * MIB)
-    """Size of the cache of the newest durable entries, from which peers and the app are served."""
+    """Size of the cache that holds the newest stored entries. The node takes entries from this cache to send them to
+    other members and to apply them."""
     apply_bytes_max: int = _tunable(8 * MIB)
     """Maximum size of the committed entries that are passed to the app's thread at a time."""
     command_bytes_max: int = _tunable(0, may_be_zero=True)
@@ -143,19 +146,20 @@ class Config:
     message_bytes_max: int = _fixed(MESSAGE_BYTES)
     """Maximum size of a message between processes, which limits the size of a command.
 
-    The range is 2 MiB to 2 GiB, and a command plus 4 KiB must fit. The default grows with command_bytes_max and
-    append_bytes_max.
+    message_bytes_max may be from 2 MiB to 2 GiB, and must be at least 4 KiB more than the largest command. If you leave
+    it at its default, it is raised automatically to fit command_bytes_max and append_bytes_max.
 
-    The log may already hold entries that exceed this setting. Such entries still replicate, up to 256 MiB or this
-    setting, whichever is larger. Together they take at most twice that limit in a node's memory. Over gRPC, however,
-    this setting limits all messages. If a member must receive such entries over gRPC, set its value to 268435456 (256
-    MiB).
+    The log may already hold entries that are larger than message_bytes_max. So that these entries still replicate,
+    messages between members have their own limit, which is the larger of 256 MiB and message_bytes_max. Together, the
+    oversized entries take at most twice that limit in a node's memory. Over gRPC, however, message_bytes_max limits all
+    messages. If a member must receive oversized entries over gRPC, set its message_bytes_max to 268435456 (256 MiB).
     """
     client_streams_max: int = _fixed(512)
     """Maximum number of clients that a node serves at the same time. Further clients are referred to another member.
 
-    If clients use certificates, an eighth of the limit is reserved. A client whose connections already take half of the
-    limit can't use that reserve. In a process that gevent has not patched, each gRPC client takes two threads.
+    If clients use certificates, a single client can't take all connections. The last eighth of client_streams_max is
+    reserved for clients that hold less than half of client_streams_max. In a process that gevent has not patched, each
+    gRPC client takes two threads.
     """
     reflection_streams_max: int = _fixed(0, may_be_zero=True)
     """Maximum number of concurrent callers of gRPC reflection, which lists services and messages; 0 disables it."""
@@ -163,9 +167,10 @@ class Config:
     """Maximum total size of the unanswered calls from other processes and the answers that callers have not yet
     read.
 
-    The effective limit is at least the size of two messages. A single caller may use half of the limit, and two callers
-    a third each. Beyond the limit, calls raise ProposalDropped, or AnswerLost if the write was applied, and web pages
-    answer 503. Answers up to 1 KiB and HTTP answers up to 16 KiB are exempt.
+    The limit always leaves room for two messages, even if you set waiting_bytes_max lower. A single caller may use half
+    of the limit, and two callers may use a third each. A call beyond the limit raises ProposalDropped, or AnswerLost if
+    its write was already applied. The node's web pages answer with HTTP status 503 instead. Answers up to 1 KiB and
+    HTTP answers up to 16 KiB are exempt.
     """
     apply_retry_seconds: float = _tunable(0.1)
     """Pause after the first exception of process_write. It doubles with each further one."""
@@ -174,37 +179,41 @@ class Config:
     apply_stuck_seconds: float = _tunable(30.0, may_be_zero=True)
     """Time for which the leader's app may be stuck at one entry; 0 for no limit.
 
-    After that time, the leader transfers leadership to a voter whose app is not stuck.
+    If the leader's app has been unable to apply an entry for apply_stuck_seconds, the leader transfers leadership to a
+    voter whose app is not stuck.
     """
     compaction_log_bytes: int = _tunable(16 * MIB, may_be_zero=True)
     """Growth of the log, in bytes, that triggers a snapshot.
 
-    If the last snapshot is larger than this value, its size is the threshold instead. With 0, only the app decides when
-    a snapshot is made.
+    If the last snapshot is larger than compaction_log_bytes, the log has to grow by the size of that snapshot to
+    trigger the next one. If the setting is 0, only the app decides when a snapshot is made.
     """
     compaction_interval_seconds: float = _tunable(0.0, may_be_zero=True)
     """Interval at which the app's fold_snapshot is called, in addition to the app's own snapshot requests; 0 for
     never.
 
-    Leave it at 0 for apps that copy their state.
+    Leave compaction_interval_seconds at 0 if the app makes its snapshots with copy_snapshot().
     """
     trailing_entries: int = _tunable(10_000, may_be_zero=True)
     """Number of entries that stay in the log although the newest snapshot covers them, for followers that lag a
     little.
 
-    These entries are kept only as far as they fit into cache_bytes_max. Followers that lag further fetch the snapshot.
+    The node keeps only as many trailing entries as fit into cache_bytes_max. A follower that needs older entries
+    fetches the snapshot.
     """
     feed_log_bytes_max: int = _tunable(1024 * MIB, may_be_zero=True)
     """Maximum number of bytes of the log that are kept for lagging consumers of feeds; 0 to keep nothing for them.
 
-    The size is estimated from the average size of entries. Consumers that lag further start again from a snapshot.
+    The node estimates the size of the kept log from the average size of entries. Consumers that lag by more than
+    feed_log_bytes_max start again from a snapshot.
     """
     compact_bytes_max: int = _tunable(1 * MIB)
     """Bytes removed from the log in one step of compaction. Writes go on between two steps."""
     state_check_entries: int = _tunable(1000, may_be_zero=True)
     """Number of entries between two comparisons of the nodes' states, if the app has a state_hash; 0 for never.
 
-    Only the leader's value is used. 0 also disables the comparison of replicated objects without a state_hash.
+    Only the leader's state_check_entries is used. The nodes also compare replicated objects that have no state_hash
+    method, and the value 0 turns that comparison off too.
     """
     leader_priority: int = _tunable(0, may_be_zero=True)
     """Priority of this node for leadership, from 0 to 1000.
@@ -215,14 +224,14 @@ class Config:
     storage_stall_seconds: float = _tunable(10.0)
     """Time limit of a write to the log store. Each MiB of the write adds one second to the limit.
 
-    A write that takes longer counts as failed: the node gives up leadership and stops.
+    A write to the log store that exceeds its time limit counts as failed: the node gives up leadership and stops.
     """
     disk_reserve_bytes: int = _tunable(0, may_be_zero=True)
     """Free space on the node's disk below which writes that add data raise DiskFull.
 
-    With 0, the reserve is a tenth of the disk, but at least 64 MiB and at most 256 MiB. On a very small disk it is a
-    third of the disk. Databases need temporary room in order to free space, and the node adds that room to the reserve
-    unless you set a smaller value (docs/storage.md).
+    If disk_reserve_bytes is 0, the reserve is a tenth of the disk, but at least 64 MiB and at most 256 MiB. On a very
+    small disk it is a third of the disk. A database temporarily needs extra disk space while it frees space. The node
+    adds that amount to the reserve, unless you set disk_reserve_bytes to a smaller value (docs/storage.md).
     """
     stop_timeout_seconds: float = _tunable(10.0)
     """Longest duration of a stop, including the transfer of leadership. Commands that later() has queued are sent
@@ -230,24 +239,25 @@ class Config:
     read_threads: int = _fixed(4)
     """Number of native threads that run process_read.
 
-    These threads serve the reads that do not run in their caller's thread. In a process patched by gevent they are
+    The read threads serve the reads that do not run in their caller's thread. In a process patched by gevent they are
     greenlets.
     """
     sessions_max: int = _tunable(1000)
     """Maximum number of open sessions for exactly-once writes. Beyond it the least recently used session expires.
 
-    The leader writes this setting, session_writes_max and session_answer_bytes_max into the entry that opens a session,
-    so that all nodes apply the same values.
+    The leader writes its values of sessions_max, session_writes_max and session_answer_bytes_max into the entry that
+    opens a session, so that all nodes apply the same values.
     """
     session_writes_max: int = _tunable(1000)
     """Maximum number of writes that one session may have in flight, counted from its oldest unanswered write.
 
-    Further writes raise ProposalDropped, and are retried.
+    A write beyond session_writes_max is rejected with ProposalDropped, and the session retries it.
     """
     session_answer_bytes_max: int = _tunable(1 * MIB)
     """Maximum size of the unacknowledged answers stored for one session. Answers beyond it are not stored.
 
-    A repeated write whose answer was not stored raises AnswerForgotten.
+    If a session retries a write that was already applied, and the answer was not stored, the write raises
+    AnswerForgotten.
     """
     feature_level_max: int = _tunable(0, may_be_zero=True)
     """Highest feature level to which this node lets the cluster rise; 0 for the newest one that all members support.
@@ -256,7 +266,8 @@ class Config:
     """Maximum size of the whole session table. Beyond it the largest sessions lose stored answers. With 0 the limit is
     8 KiB times sessions_max, but at least four times session_answer_bytes_max.
 
-    The highest allowed value is 256 MiB. The table is also part of each snapshot.
+    session_table_bytes_max may be at most 256 MiB. The session table, which holds all sessions and their stored
+    answers, is also part of each snapshot.
     """
 
     def __post_init__(self) -> None:
@@ -302,7 +313,8 @@ class Config:
     def largest_message_bytes(self) -> int:
         """Size of the largest message that is accepted from a member, or as the answer to a request of this process.
 
-        It can exceed message_bytes_max, because earlier releases wrote larger entries and values.
+        largest_message_bytes can exceed message_bytes_max, because a node may still hold larger entries and values from
+        an earlier release.
         """
         return max(int(self.message_bytes_max), EARLIER_MESSAGE_BYTES)
 
@@ -314,9 +326,10 @@ class Config:
 
     @classmethod
     def of(cls, settings: Mapping[str, float]) -> Config:
-        """Return a Config with these values by name, as read from a command line or a file.
+        """Build a Config from a mapping of setting names to values, such as settings from a command line or a file.
 
-        Accepts whole numbers as floats too. Raises ConfigError for unknown names and invalid values.
+        An integer setting may be given as a float, such as 4.0. Raises ConfigError for unknown names and invalid
+        values.
         """
         return replace(cls(), **_declared(settings))
 

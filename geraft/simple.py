@@ -90,11 +90,13 @@ class SimpleRaftApp(ABC):
         """Replace the state with that of the snapshot. With None, set the empty state."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
-        """Expire everything that is due at this log time; see RaftApp.time_passed. Does nothing by default."""
+        """Remove the data that has expired by the given time, which comes from the log; see RaftApp.time_passed. Does
+        nothing by default."""
         return None
 
     def feature_level_raised(self, level: int) -> None:
-        """Apply later entries by the rules of this level; see RaftApp.feature_level_raised. Does nothing by default."""
+        """Receive the cluster's feature level, which is the version of the rules for applying later entries; see
+        RaftApp.feature_level_raised. Does nothing by default."""
         return None
 
     def next_deadline(self) -> float | None:
@@ -133,8 +135,9 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     - in counter.db-snapshots for a log with another name, such as counter.db;
     - in memory for a log in memory.
 
-    If the log is on disk, a repository that is not durable is ignored, because the log is compacted up to the
-    snapshots. The snapshots are then stored beside the log too, and the node logs the path that it uses.
+    A log on disk needs snapshots that survive a restart, because the node deletes the entries that a snapshot covers.
+    So with a log on disk, a repository that is not durable is ignored. The node stores the snapshots beside the log
+    instead, and reports their path in its log output.
 
     Raises ConfigError if the app is not a SimpleRaftApp or the repository not a SnapshotRepository.
     """

@@ -19,7 +19,8 @@ def in_words(command: bytes) -> str | None:
     """Describe a command of the key-value store, a replicated object, geraft.sql or geraft.db. A command that is
     printable text is returned as it is.
 
-    Returns None for other bytes, which only the app can decode. The function needs neither the app nor its class.
+    Returns None if the command has a format that only your state machine can decode. The function needs neither the
+    state machine nor its class.
     """
     from geraft.kv.commands import describe_command
 
@@ -49,9 +50,11 @@ def in_words(command: bytes) -> str | None:
 
 
 def is_database_bookkeeping(command: bytes) -> bool:
-    """Return whether this is a command of geraft.db other than a commit, such as one for the write lease.
+    """Return whether this is a command of geraft.db that does not commit a transaction. An example is a command that
+    manages whose turn it is to write (the write lease).
 
-    A consumer of a feed that skips these commands gets one command for each transaction.
+    When you read a feed, skip the commands for which this function returns True. One command then remains for each
+    transaction.
     """
     return is_database_request(command) and not command.startswith(MARK + bytes([Kind.COMMIT]))
 

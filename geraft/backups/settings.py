@@ -50,7 +50,7 @@ class ContinuousBackup:
     def check(self) -> None:
         """Raise ConfigError if the key is invalid, or if a required package is not installed.
 
-        The package for the URL's protocol, such as s3fs, is not imported.
+        The check does not import the package for the URL's protocol, such as s3fs.
         """
         protocol = self.url.partition("://")[0].rpartition("::")[2] if "://" in self.url else "file"
         s3_advice = "install geraft with its extra s3" if protocol in ("s3", "s3a") else ""

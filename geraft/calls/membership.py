@@ -26,9 +26,9 @@ class MembershipMethods(ABC):
         """Add a node to the cluster. Blocks until it is a voter, or a learner if `learner` is True (dissertation
         4.2.1).
 
-        The node must run at the address, "host:port", and have been started with the argument `join`. It becomes a
-        learner first, and a voter when it has caught up. Adding an existing member again is not an error: a learner
-        becomes a voter, but a voter does not become a learner.
+        The new node must already be running at the given address, "host:port". It must have been started with the
+        argument `join`. It becomes a learner first, and a voter when it has caught up. Adding an existing member again
+        is not an error: a learner becomes a voter, but a voter does not become a learner.
 
         Raises MembershipRefused, MembershipPending, NoLeader and CatchUpFailed. After CatchUpFailed, which names the
         address, the members are unchanged. Raises OutcomeUnknown if the leader changed during the call: check
@@ -44,8 +44,8 @@ class MembershipMethods(ABC):
         A removed leader transfers leadership at once. The data of the member may be deleted afterwards; to add it
         again, start it with an empty log store and the argument `join`.
 
-        Raises the errors of add_server. MembershipRefused is raised for the last voter, and if the remaining voters
-        would have no majority.
+        Raises the errors of add_server. MembershipRefused is raised if you try to remove the last voter, or if the
+        remaining voters would have no majority.
         """
         check_id(id)
         self._change(RemoveServer(id=id), timeout_seconds)

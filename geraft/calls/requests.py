@@ -72,7 +72,8 @@ READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, Call
 class Consistency(IntEnum):
     """Consistency of a read (docs/consistency.md).
 
-    The numbers are those of proto/geraft.proto, except that LEADER is sent as a separate flag.
+    The values of this enum are the numbers that the network protocol uses (proto/geraft.proto). The exception is
+    LEADER, which the protocol sends as a separate flag.
     """
 
     LINEARIZABLE = 0
@@ -85,8 +86,9 @@ class Consistency(IntEnum):
     """Like STALE, but waits until the node has applied the entry at min_index. A STALE read with a min_index becomes
     REACHED."""
     LEADER = 4
-    """Like LINEARIZABLE, but only the leader answers. Such a read requests no read lease or exclusive lease, so it
-    never delays an election. geraft uses this level for its own reads."""
+    """Like LINEARIZABLE, but only the leader answers. Such a read never delays an election, because it requests no read
+    lease or exclusive lease (periods in which the followers vote for no other node). geraft uses this level for its own
+    reads."""
 
 
 LOCAL_CONSISTENCIES = frozenset({Consistency.STALE, Consistency.REACHED})

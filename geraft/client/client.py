@@ -57,8 +57,9 @@ class Client(ClusterMethods, RightsCalls):
     For addresses that change, pass a function that returns them; it is called again whenever no leader is known. The
     constructor sends nothing.
 
-    A client stays with the first cluster that it reaches, and follows that cluster through a restore or a recovery. It
-    sends no call to a node of another cluster, and raises WrongCluster if only such nodes answer.
+    A client stays with the first cluster that it reaches, and keeps working with that cluster after the cluster is
+    restored or recovered. It sends no call to a node of another cluster, and raises WrongCluster if only such nodes
+    answer.
 
     A client is safe in any number of threads and greenlets, which share one stream. In a forked child it works too,
     with its own connections and its own session.
@@ -83,15 +84,15 @@ class Client(ClusterMethods, RightsCalls):
     tls: the client's certificate and the authorities of the cluster, as a Tls or the directory of the files. A call
     that the client's access role does not allow raises AccessDenied.
 
-    Retries: attempts are repeated after pauses of 20 to 250 ms. A call that is safe to repeat goes to another node if
-    there is no answer within 2 s, then 4 s, and so on. If the client can't reach the leader for 3 s, its calls go
-    through another member. The client always keeps the addresses in `seeds`, so that it can find the cluster through
-    them after all members have moved.
+    Retries: attempts are repeated after pauses of 20 to 250 ms. If a call is safe to repeat and gets no answer within 2
+    s, the client sends it to another node. The next attempt waits for 4 s, and so on. If the client can't reach the
+    leader for 3 s, its calls go through another member. The client always keeps the addresses in `seeds`, so that it
+    can find the cluster through them after all members have moved.
 
-    Choice of the cluster: if the seeds of a new client belong to several clusters, the first answer decides. A node
-    whose directory is still empty does not count. The client moves permanently to a restored or recovered copy of its
-    cluster once the copy has a leader and no member of the former cluster answers. After a second restore of the same
-    backup to the same addresses, create a new client.
+    Choice of the cluster: if the addresses in `seeds` belong to several clusters, a new client uses the cluster that
+    answers first. A node whose directory is still empty does not count. If the cluster is restored or recovered, the
+    client switches permanently to the resulting cluster. It does so once that cluster has a leader, and no member of
+    the former cluster answers. If you restore the same backup to the same addresses a second time, create a new client.
     """
 
     is_node = False
@@ -197,7 +198,8 @@ class Client(ClusterMethods, RightsCalls):
     def close(self) -> None:
         """Close the connections. Waiting reads end with NodeStopped, and writes with OutcomeUnknown.
 
-        Commands that later() has queued are sent first. Then a session is closed, which blocks for at most a second.
+        Commands that later() has queued are sent first. If the client has a session for exactly-once writes, it then
+        closes the session, which blocks for at most a second.
         """
         if self._closed:
             return
@@ -212,11 +214,12 @@ class Client(ClusterMethods, RightsCalls):
         """Return a client that makes calls on behalf of another client. This is meant for servers that forward their
         clients' requests.
 
-        The returned client shares the connections of this client, so it need not be closed. It has no session, so it
-        does not repeat writes that may have happened.
+        The returned client shares the connections of this client, so it need not be closed. It does not retry a write
+        that may already have happened, because it has no session by which the cluster would detect the duplicate.
 
         who: a description of the other client, for the audit log.
-        client: the name of the other client in the access rules, which then restrict writes, reads and feeds.
+        client: the name that the other client has in the access rules. The rules for that name restrict the writes,
+        reads and feeds of the returned client.
         """
         other = copy(self)
         other._slots = ProcessLocal()
@@ -246,21 +249,23 @@ class Client(ClusterMethods, RightsCalls):
         self._remote().wait_for_topics(topics, after, seconds, answered)
 
     def channel(self) -> grpc.Channel:
-        """Return a gRPC channel that follows the leader, for stubs of your own services that run beside each node.
+        """Return a gRPC channel that sends each call to the current leader. Use it to call your own gRPC services,
+        which run beside each node.
 
             stub = BankStub(client.channel())
 
-        Each call goes to the node that leads when it starts, and stays there. The service has to be available on the
-        node's port (make_raft_service). Without a leader, a call raises grpc.RpcError with UNAVAILABLE after at most a
-        second; with wait_for_ready=True it waits for a leader until its timeout. Closing the client or the channel ends
-        calls with CANCELLED.
+        Each call goes to the node that is the leader at the start of the call, and stays on that node. The service has
+        to be available on the node's port (make_raft_service). Without a leader, a call raises grpc.RpcError with
+        UNAVAILABLE after at most a second; with wait_for_ready=True it waits for a leader until its timeout. Closing
+        the client or the channel ends calls with CANCELLED.
 
         The channel is safe in any thread and greenlet, also in a process patched by gevent. See docs/services.md.
 
         After a change of the leader, calls may go to the old leader for up to a second. Streams stay on the node
-        where they began. If your method needs the leader and its node does not lead, return UNAVAILABLE: the next call
-        then looks for the leader again. A call to a silent node fails after 2 s. The limit is 40 s for requests over
-        32 KiB, and for request streams with one answer. Closing the channel does not close the client.
+        where they began. If your gRPC method must run on the leader but is called on another node, return UNAVAILABLE:
+        the next call then looks for the leader again. If a node stops responding altogether, a call to it fails after 2
+        s. That limit is 40 s for requests over 32 KiB, and for calls that stream their requests and get a single
+        response. Closing the channel does not close the client.
 
         A call with a single response blocks only its greenlet. In a process patched by gevent, a response stream also
         blocks only its greenlet, and request iterators and callbacks run in your hub. In an unpatched process, waiting
@@ -309,7 +314,7 @@ class Client(ClusterMethods, RightsCalls):
         """Make the node at the address try to connect to every other member. Returns the reason for each failed
         connection, as a dict by member id.
 
-        Raises Unreachable, and Rejected if the node's release does not support this check.
+        Can raise Unreachable. Raises Rejected if the node's release does not support this check.
         """
         deadline = self._deadline(timeout_seconds)
         record = self._gateway.requests.ask(checked_address(address), "Reach", pb.ReachReq(), pb.ReachRep, deadline)
@@ -318,7 +323,7 @@ class Client(ClusterMethods, RightsCalls):
     def take_snapshot(self, address: str = "", timeout_seconds: float = 60.0) -> int:
         """Make a snapshot on the node at the address, by default on the leader. See RaftNode.take_snapshot.
 
-        Raises SnapshotFailed, Unreachable, and OutcomeUnknown if the snapshot may still be made.
+        Can raise SnapshotFailed or Unreachable. Raises OutcomeUnknown if the snapshot may still be made.
 
         Pass the arguments by name: the address comes first here, but the timeout comes first in RaftNode.take_snapshot.
         """
@@ -361,7 +366,8 @@ class Client(ClusterMethods, RightsCalls):
         """Change settings of the node at the address, and return all its settings afterwards. Either all changes are
         made or none.
 
-        Raises ConfigError, Unreachable, and OutcomeUnknown if the change may have been made; repeating it is safe.
+        Can raise ConfigError or Unreachable. Raises OutcomeUnknown if the change may have been made. Repeating the
+        change is safe.
         """
         address = checked_address(address)
         deadline = self._deadline(timeout_seconds)

@@ -87,9 +87,9 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         A follower forwards the call once, to the leader that it knows. A Client or an attached process also retries the
         write, if the failed attempt certainly had no effect.
 
-        wait_for_leader: what to do if there is no leader, or the leader's app is stuck at an entry. If True, wait until
-        the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once, with the reason. An exactly-once
-        write that was already sent is retried in either case.
+        wait_for_leader: what to do if there is no leader, or if the leader's state machine is stuck at an entry that it
+        can't apply. If True, wait until the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once,
+        with the reason. An exactly-once write that was already sent is retried in either case.
 
         The exception shows what became of the write:
 
@@ -106,8 +106,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def commit(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> int:
         """Write like apply(), but block only until the command is committed: a majority has it, so it will be applied.
 
-        Returns the index of its entry. Raises the errors of apply(). A Client with exactly_once blocks until the
-        command is applied.
+        Returns the index of the command's log entry. Raises the errors of apply(). A Client with exactly_once blocks
+        until the command is applied.
         """
         index: int = self._write(CallKind.COMMIT, command, timeout_seconds, wait_for_leader)
         return index
@@ -134,8 +134,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         Returns for each command the app's reply, or the exception that apply() would have raised. The commands are not
         a transaction. They are normally applied in the given order. The order may differ if the leader changes, if
         commands have to be retried, or if a command exceeds 64 KiB. Blocks until all commands have an answer, at most
-        for the timeout. Raises NodeStopped if the node does not run, and CommandTooLarge and ConfigError before
-        anything is written.
+        for the timeout. Raises NodeStopped if the node does not run. If the method raises CommandTooLarge or
+        ConfigError, nothing was written.
         """
         seconds, slot = self._seconds(timeout_seconds), self._slot()
         batches = split_into_batches(commands, slot.route.command_bytes_max)
@@ -184,7 +184,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         In the process that runs the node, process_read may run in the calling thread, where the timeout does not
         interrupt it (see RaftApp.reads_in_callers).
 
-        Raises ReadTimeout, ReadFailed with the exception of process_read, and the NothingHappened errors of apply().
+        Raises ReadFailed if process_read raises an exception, and reports that exception in it. Can also raise
+        ReadTimeout, and the same NothingHappened errors as apply().
         """
         if not isinstance(request, bytes):
             raise ConfigError(f"a request must be bytes, not {type(request).__name__}")
@@ -232,8 +233,9 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def read_index(self, timeout_seconds: float | None = None) -> int:
         """Return a log index that covers every write acknowledged before this call (ReadIndex, Raft dissertation 6.4).
 
-        Pass the result to read() as min_index to see all earlier writes on any node. This call has the cost and the
-        errors of a linearizable read.
+        If you pass the returned index to read() as min_index, that read sees all earlier writes, whichever node answers
+        it. read_index() costs as much as a read with the default consistency, "linearizable", and raises the same
+        errors.
         """
         seconds = self._seconds(timeout_seconds)
         seconds = wait_out_outage(self._slot(), seconds)
@@ -284,11 +286,11 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         acts: also yield the actions of admins, each as an AdminAct.
 
         The feed continues when another process takes the node over, and when a Client has to ask another node. A
-        Client needs the access role "write". It asks the leader; with read_from="any" it asks another member as long as
-        that member answers.
+        Client needs the access role "write". By default a Client reads the feed from the leader. With read_from="any"
+        it reads from another member, and stays with that member as long as the member answers.
 
-        The log is kept for lagging consumers up to Config.feed_log_bytes_max. A consumer that lags by more gets a
-        Compacted item. See Feed and docs/feeds.md.
+        The nodes keep up to Config.feed_log_bytes_max of old log entries for consumers that lag behind. A consumer that
+        lags by more gets a Compacted item, which reports that entries are missing. See Feed and docs/feeds.md.
         """
         return Feed(
             self._feed_source(),
@@ -306,13 +308,13 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def drop_feed(
         self, name: str, *, shared: bool = False, store_id: str = "", timeout_seconds: float | None = None
     ) -> None:
-        """Delete the stored position of an unused feed, so that the log is no longer kept for it.
+        """Delete the stored position of an unused feed, so that the nodes stop keeping old log entries for that feed.
 
         Dropping a feed that does not exist is not an error. A consumer that still reads the feed gets FeedTaken. Raises
         NothingHappened errors, and OutcomeUnknown.
 
         shared: True if the feed was opened with shared=True, so that it has one position for the whole cluster.
-        store_id: to drop the feed of another node, the id of that node's log store, as shown by status().
+        store_id: the id of another node's log store, as shown by status(). Pass it to drop that node's feed.
         """
         if shared and store_id:
             raise ConfigError("a shared feed belongs to no node: pass shared or store_id, not both")
@@ -342,8 +344,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def measurements(self, address: str = "", timeout_seconds: float | None = None) -> Measurements:
         """Return the node's queue lengths, counters, and latencies of commits, applies, log writes and reads.
 
-        The node starts to measure latencies at the first call, so they cost nothing until then. Raises NodeStopped and
-        Unreachable.
+        The node starts to measure latencies when this method is first called, so there is no overhead until then.
+        Raises NodeStopped and Unreachable.
         """
         seconds = self._seconds(timeout_seconds)
         if address:
@@ -377,8 +379,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """Transfer leadership to a voter, by default the one with the longest log (Raft dissertation 3.10).
 
         A follower forwards the call once, to the leader that it knows. Blocks until a new term begins, or the attempt
-        is aborted after an election timeout. New writes wait meanwhile. If lease_seconds() has reported an exclusive
-        lease on the leader, the transfer waits until the exclusive lease has expired.
+        is aborted after an election timeout. New writes wait meanwhile. If lease_seconds() on the leader has guaranteed
+        a period without another leader, the transfer waits until that period has ended.
 
         Raises TransferFailed if the leader remains the leader, NoLeader or Unreachable if there is no leader, and
         OutcomeUnknown if the target may have taken over or may still do so.
@@ -412,17 +414,19 @@ class Session:
     share one session, for the life of the process. A forked child opens one of its own. Each session counts towards
     Config.sessions_max.
 
-    The nodes store the answer of each write, in case the write is repeated. With each write the session confirms the
-    answers that it has received, and the nodes delete these answers. Sessions and answers never expire by age, but only
-    when a limit is exceeded. The limits are the settings that the leader had when the session was opened.
+    The nodes store the answer of each write, in case the write is repeated. Each new write also reports which earlier
+    answers the caller has received, and the nodes delete those answers. Sessions and answers never expire by age, but
+    only when a limit is exceeded. The limits are the settings that the leader had when the session was opened.
 
-    If there are more than sessions_max sessions, the least recently used session expires. Two kinds of sessions expire
-    before the others: first those without a write, then those with one write. Each kind is preferred only while it
-    makes up more than a quarter of all sessions. So a client that opens sessions in a loop expires its own sessions.
+    If there are more than sessions_max sessions, the least recently used session expires. However, if more than a
+    quarter of all sessions have made no write, one of those expires instead. Otherwise, the same rule applies to the
+    sessions that have made only one write. So a client that opens sessions in a loop loses its own barely used
+    sessions.
 
-    If the session table exceeds session_table_bytes_max, the largest sessions lose their oldest answers, and then
-    sessions with thousands of unconfirmed writes expire. If a session has expired, a write that was never sent is
-    repeated in a new session.
+    The nodes keep all sessions, and the answers to their writes, in a table. If the table exceeds
+    session_table_bytes_max, the largest sessions lose their oldest answers. If that is not enough, a session expires if
+    its caller has not confirmed the answers to thousands of writes. When a session has expired, its unsent writes move
+    to a new session.
     """
 
     def __init__(self, node: ClusterMethods) -> None:
@@ -452,9 +456,9 @@ class Session:
     def apply(self, command: bytes, timeout_seconds: float | None = None) -> bytes:
         """Write the command exactly once. Blocks until the command is applied, and returns the app's reply.
 
-        Raises NothingHappened errors if the command will not be applied, OutcomeUnknown after the timeout,
-        SessionExpired if the session expired after an attempt that may have been applied, and AnswerForgotten if the
-        command was applied but its answer was too large to be stored.
+        Raises NothingHappened errors if the command will not be applied, and OutcomeUnknown after the timeout. Raises
+        SessionExpired if the session has expired, and an earlier attempt may already have applied the command. Raises
+        AnswerForgotten if the command was applied but its answer was too large to be stored.
         """
         reply: bytes = self._write(CallKind.APPLY, command, timeout_seconds)
         return reply

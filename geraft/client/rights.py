@@ -50,22 +50,22 @@ class RightsCalls(ABC):
         read: prefixes of the keys that the client may read. "" means all keys.
         write: prefixes of the keys that the client may read and write.
 
-        To list or watch a prefix, a client needs the right to read all keys with that prefix. To read a named feed, a
-        client needs the right to write the feed's name as a key, because reading moves the stored position. A feed
-        without a name needs no such right. A feed omits commands for keys that the client may not read. Rules are
-        replicated, and survive a recovery and a restored backup. Calls that a rule forbids are logged once a minute for
-        each client, without the key.
+        To list or watch a prefix, a client needs the right to read all keys with that prefix. Reading a named feed
+        counts as a write, because it moves the feed's stored position. So the client needs the right to write the key
+        that has the same name as the feed. A feed without a name needs no such right. A feed omits commands for keys
+        that the client may not read. Rules are replicated, and survive a recovery and a restored backup. Calls that a
+        rule forbids are logged once a minute for each client, without the key.
 
-        Raises ConfigError, NothingHappened errors, OutcomeUnknown, and Rejected if the nodes do not authenticate
-        clients.
+        Can raise ConfigError, OutcomeUnknown or a subclass of NothingHappened. Raises Rejected if the nodes do not
+        authenticate clients.
         """
         self._set_access(encode_rule(checked_rule(client, read, write)), timeout_seconds)
 
     def drop_access(self, client: str, timeout_seconds: float | None = None) -> None:
         """Delete the access rule of a client.
 
-        Afterwards the default rule "*" applies to the client, or only its access role if there is no default rule. A
-        missing rule is not an error.
+        Afterwards the default rule "*" applies to the client. If there is no default rule, only the client's access
+        role restricts it. Deleting a rule that does not exist is not an error.
         """
         self._set_access(pb.AccessRule(client=checked_rule(client).client, dropped=True), timeout_seconds)
 

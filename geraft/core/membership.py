@@ -30,8 +30,9 @@ class Member(NamedTuple):
 
     id: the node's name, which never changes.
     address: the "host:port" at which the other nodes reach it.
-    store_id: the identity of the log store that holds its log and vote; "" until it is known. A node that uses this
-    id with another log store has lost its votes and entries, and is refused (Raft dissertation 3.8).
+    store_id: the identity of the log store that holds its log and vote; "" until it is known. If a node has this
+    member's `id` but a different log store, it has lost the member's votes and entries, so the cluster refuses it (Raft
+    dissertation 3.8).
     """
 
     id: str

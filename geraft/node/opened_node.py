@@ -84,48 +84,54 @@ class OpenedNode(NodeMethods):
     OutcomeUnknown if it may have happened.
 
     Every method may be called from any thread and any greenlet, and blocks only its caller. A forked child opens the
-    directory again at its first call. If the parent ran the node at the fork, the child is attached and never takes the
-    node over.
+    directory again at its first call. If the parent was running the node at the time of the fork, the child only sends
+    calls to the node, and never takes it over.
 
-    Hand-over: in four cases the process that runs the node hands it over to a more suitable process, and stays
-    attached.
+    Hand-over: in four cases the process that runs the node hands it over to a more suitable process. The former process
+    keeps using the node, by sending its calls to the new process.
 
-    1. Another process calls a command, version, parameter or query that the class in the running process lacks.
-    2. The running class can't apply a log entry, and another process has a method or registered type that this class
-    lacks.
-    3. The node runs as a user who does not own the log store, and a process of the log store's owner opens the
-       directory.
+    1. The process that runs the node has a replicated class without the command, command version, parameter or query
+       that another process calls.
+    2. The process that runs the node can't apply a log entry, and lacks a method or a registered type that another
+       process has.
+    3. The Unix user who owns the log store's files opens the data directory, while the node runs as a different user.
     4. The node runs in an idle shell or management command, and a web server's process opens the directory.
 
-    Processes that have opened the same data directory wait for a hand-over. Other callers get Refused or ReadFailed
-    until the hand-over is done. A failed hand-over is retried at the next call that needs it. The process that failed
-    to take the node gets its next attempt after 30 s at the earliest. A node that was started with role="own" or by
-    `geraft serve` is never handed over.
+    A call may need a hand-over, which moves the node to another process. The call waits for the hand-over if it comes
+    from a process that has opened the same data directory. Other callers get Refused or ReadFailed until the hand-over
+    is done. A failed hand-over is retried at the next call that needs it. The process that failed to take the node gets
+    its next attempt after 30 s at the earliest. A node that was started with role="own" or by `geraft serve` is never
+    handed over.
 
     To choose the process that runs the node, geraft ranks the processes by these rules, in this order:
 
-    1. A process comes last if its takeover has failed, or if its class could not apply the log.
-    2. Processes of the log store's owner come before those of other users, such as root.
-    3. A process comes before another if its class has all commands of the other's class, and more. If the commands are
-       equal, the queries are compared in the same way.
+    1. A process comes last if it has failed to take the node over, or if its version of the replicated class could not
+       apply the log.
+    2. Processes of the Unix user who owns the log store come before those of other users, such as root.
+    3. Process A comes before process B if A's version of the class has all commands of B's version, and more. If the
+       commands are equal, the queries are compared in the same way.
     4. If a web server has opened the data directory, shells and management commands come after other processes.
     5. The process that ran the node last comes first.
     6. The process that opened the directory first comes first.
 
-    With role="spawn", the best-ranked process starts a process of its own for the node, and stays attached.
+    With role="spawn", the process that is chosen to run the node starts a separate node process instead, and sends its
+    calls there.
 
-    At a takeover the other processes wait up to two seconds for the best-ranked process to start the node.
+    When the node has to be taken over, the most suitable process may try first. The other processes wait up to two
+    seconds for it to start the node.
 
     An OpenedNode calls only the cluster to which its data directory belongs, and raises WrongCluster for any other
     cluster. The same holds in forked children, and for clients from make_client(). A restored or recovered cluster
-    counts as another cluster, unless this data directory was restored or recovered with it. The call fails without
-    retries if the other cluster answers at all known addresses and has a node with this node's id. For this check, the
-    node writes the identity of its log store to the file *.identity beside the log at each start.
+    counts as another cluster, unless this data directory was restored or recovered with it. A call is not retried if
+    every known address leads to the other cluster, and that cluster has a node with this node's id. So that the
+    clusters can be told apart, the node writes the identity of its log store to the file *.identity beside the log at
+    each start.
 
-    A receiver that is connected with this object as `sender` gets the node's signals, wherever the node runs. Signals
-    in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The attached process
-    first gets the latest role_changed, leader_changed and configuration_changed that the node has sent since its start.
-    An exception of the app arrives as a GeraftError with the same text.
+    A receiver that is connected with this object as `sender` gets the node's signals, wherever the node runs. In an
+    attached process (one that does not run the node itself), signals have the OpenedNode as their sender, and one
+    thread calls all receivers. The attached process first gets the latest role_changed, leader_changed and
+    configuration_changed that the node has sent since its start. An exception of the app arrives as a GeraftError with
+    the same text.
     """
 
     def __init__(
@@ -153,7 +159,8 @@ class OpenedNode(NodeMethods):
         app: the required value of NodeStatus.app; "" accepts any app.
         abilities: a function that returns the commands, queries and types of this process's class (see
         objects/abilities.py).
-        launcher: an object that starts the node in another process, whenever this process would run it.
+        launcher: an object that starts the node in a separate process. It is used whenever this process would otherwise
+        run the node itself.
 
         The other arguments are the same as for geraft.open.
         """
@@ -206,8 +213,8 @@ class OpenedNode(NodeMethods):
         """Send the commands that later() has queued, and stop using the node in this process.
 
         If the node runs here, it transfers leadership and stops, and another process takes it over. With role="spawn",
-        the last process to stop waits until the node has uploaded its last backup segment, transferred leadership and
-        made its last snapshot.
+        the last process to stop waits until the node has uploaded its last writes to the continuous backup, transferred
+        leadership and made its last snapshot.
 
         Blocks like RaftNode.stop. Calling it again is harmless. Later calls of other methods raise NodeStopped.
         """
@@ -263,10 +270,11 @@ class OpenedNode(NodeMethods):
     # Owning and attaching
 
     def require_ability(self, ability: str, timeout_seconds: float) -> bool:
-        """Make sure, if possible, that the process that runs the node supports the ability, such as a command.
+        """Try to have the node run in a process whose code supports `ability`, which names a command, for example.
 
-        If that process lacks the ability and a more suitable process has it, requests a hand-over and blocks until it
-        is done. Returns whether some process of the directory lacks the ability. For internal use.
+        The process that runs the node may lack `ability`. If a more suitable process has it, this method requests that
+        the node move to that process, and blocks until the node has moved. Returns whether some process that uses the
+        data directory lacks `ability`. For internal use.
         """
         access = self._made_access() or self._access()
         if access.running_node is not None:
@@ -275,7 +283,8 @@ class OpenedNode(NodeMethods):
         return any(ability not in one.abilities for one in access.candidacy.all())
 
     def on_type_registered(self) -> None:
-        """Record the new type, so that a node process that lacks it gives way to this process. For internal use."""
+        """Record that this process has registered a new type. If the process that runs the node lacks the type, it can
+        then hand the node over to this process. For internal use."""
         if access := self._made_access():
             access.candidacy.update()
 
@@ -382,7 +391,7 @@ class OpenedNode(NodeMethods):
     def make_client(self, *, exactly_once: bool = False) -> Client:
         """Return a client of the node. The client finds the node again when another process takes it over.
 
-        Its callbacks hold no reference to the OpenedNode, so the OpenedNode can be garbage-collected.
+        The client's callbacks hold no reference to the OpenedNode, so the OpenedNode can be garbage-collected.
         """
         return directory_client(
             self._storage,

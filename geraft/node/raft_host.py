@@ -75,19 +75,21 @@ class RaftHost(ProcessBound):
                 host.node(tenant, App(tenant), SqliteStorage(f"{tenant}.db"), id="n1", bootstrap=members).start()
 
     All nodes share one port, one gevent hub thread and two pools of native threads. They also share two connections to
-    each other process: one for appends and forwarded calls, and one for heartbeats and votes. An idle group quiesces:
-    its heartbeats stop, and one keep-alive between each pair of processes replaces the heartbeats of all idle groups.
-    So a process can run a thousand groups if only some of them are busy. All members of a group must run in a RaftHost.
+    each other process: one for log entries and forwarded calls, and one for heartbeats and votes. An idle group
+    quiesces, which means that it stops its heartbeats. One keep-alive message between each pair of processes replaces
+    the heartbeats of all idle groups. So a process can run a thousand groups if only some of them are busy. All members
+    of a group must run in a RaftHost.
 
     listen: the "host:port" to bind. Port 0 takes a free port.
     advertise: the "host:port" under which other processes reach the host, if it differs from `listen`.
-    dial, secret, tls, insecure: the same as in RaftNode. With tls, all nodes have the id that the certificate names.
+    dial, secret, tls, insecure: the same as in RaftNode. With tls, all nodes of the host have the node id that is
+    written in the certificate.
     id: the id of all nodes of the host. Required with a secret.
     server: your own gRPC server, which serves the nodes beside your services at the address `listen`; see
     make_raft_service.
     config: the config of the host, and of every node that has no config of its own. Its heartbeat interval is also the
     interval of the keep-alives.
-    quiesce_after_seconds: the idle time after which a group quiesces; 0 for never.
+    quiesce_after_seconds: the idle time after which a group stops its heartbeats; 0 for never.
     rest_after_seconds: an older name of quiesce_after_seconds.
     storage_threads_max, app_threads_max: the sizes of the pools of native threads for log stores and for apps. An app
     that blocks occupies one thread.
@@ -95,20 +97,21 @@ class RaftHost(ProcessBound):
     Every method may be called from any thread and any greenlet, and blocks only its caller. A host can be started once.
     In a forked child it raises NodeForked: create another host there.
 
-    The host's timer ticks twice per heartbeat interval of the host's config. Shorter times in the config of a node are
-    rounded up to one tick. In a process patched by gevent, the app threads are greenlets. The work of one group runs in
-    order, and never on two threads at a time. The gRPC health service reports the readiness of the host under the
-    service name geraft.Raft, and that of each group under geraft.Raft/NAME. If the node of a group that was passed to
-    start() fails, the host stops being ready. To make it ready again, start a new node for that group, or remove the
-    group with forget().
+    The host has a timer that ticks twice per heartbeat interval, as set in the host's config. Shorter times in the
+    config of a node are rounded up to one tick. In a process patched by gevent, the app threads are greenlets. The work
+    of one group runs in order, and never on two threads at a time. The gRPC health service reports the readiness of the
+    host under the service name geraft.Raft, and that of each group under geraft.Raft/NAME. If you passed a group to
+    start() and that group's node fails, the host stops being ready. To make it ready again, start a new node for that
+    group, or remove the group with forget().
 
-    A call, a message, or a change of members or settings wakes a quiescent group. Its first `lease` read then needs a
-    round of heartbeats. If a process sends no keep-alive for three quarters of an election timeout, all groups with a
-    member in that process wake up. A group can also quiesce while a member's process is down, and brings that member up
-    to date when it is back.
+    A quiescent group is an idle group that has stopped its heartbeats. It wakes up when it gets a call or a message, or
+    when its members or settings change. Its first read with the consistency "lease" then has to wait for a round of
+    heartbeats. If a process sends no keep-alive for three quarters of an election timeout, all groups with a member in
+    that process wake up. A group can also quiesce while a member's process is down, and brings that member up to date
+    when it is back.
 
-    Over gRPC, the metadata key geraft-group names the group, and each call in a Call stream can name another group. A
-    node outside a RaftHost rejects calls that name a group.
+    A gRPC client selects the group with the metadata key `geraft-group`. Within a stream of the RPC `Call`, each call
+    can select a different group. A node outside a RaftHost rejects calls that name a group.
     """
 
     def __init__(
@@ -244,8 +247,9 @@ class RaftHost(ProcessBound):
         group: name of 1 to 100 letters, digits, dots, dashes and underscores, equal on all members. The name is part of
         the identity of the cluster, so groups with equal bootstrap lists are still different clusters.
 
-        The other arguments are those of RaftNode. Raises ConfigError, also if the host already has a node of the group,
-        unless that node has failed. A failed node is stopped and replaced, which blocks like forget().
+        The other arguments are those of RaftNode. Raises ConfigError for invalid arguments, or if the host already has
+        a node of the group. However, if the existing node has failed, this method stops and replaces it. The call then
+        blocks as forget() does.
         """
         check_group(group)
         if not group:
@@ -281,10 +285,11 @@ class RaftHost(ProcessBound):
         return node
 
     def forget(self, group: str) -> None:
-        """Stop the group's node, if it runs, and remove it from the host. Keeps its log store. No error if there is
-        none.
+        """Stop the group's node, if it runs, and remove it from the host. Keeps the node's log store. It is not an
+        error if the host has no node of the group.
 
-        The readiness of the host no longer depends on the group. Blocks at most Config.stop_timeout_seconds.
+        After this call, the host ignores the group when it reports whether it is ready. Blocks at most
+        Config.stop_timeout_seconds.
         """
         with self._lock:
             node = self._nodes.get(group)

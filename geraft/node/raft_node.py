@@ -201,15 +201,15 @@ class RaftNode(NodeMethods):
         With `join` and an empty log store, the call blocks until the cluster has added the node. The first start in a
         process loads the installed plugins (docs/plugins.md).
 
-        Raises StorageError for a log store that is locked, corrupt, foreign or too new, and BootstrapRefused,
-        JoinRefused, AddressInUse, ClassEdited and GrpcHubTaken. The node then releases its log store and port, and
-        can't be started again.
+        Raises StorageError if the log store is locked or corrupt, does not belong to this node, or has too new a
+        format. Can also raise BootstrapRefused, JoinRefused, AddressInUse, ClassEdited and GrpcHubTaken. After any of
+        these errors, the node releases its log store and port, and can't be started again.
 
         If the node already runs in the parent process, for example under a development server with a reloader, this
         object calls that node through a Client, like a forked child does.
 
-        In a process patched by gevent, the hub that started the node does not exit while the node runs, even if the hub
-        has no other work.
+        In a process patched by gevent, a running node keeps alive the event loop (gevent's hub) in which it was
+        started. That loop does not exit even if it has no other work.
         """
         check_timeout(timeout_seconds)
         keep_sources()
@@ -236,8 +236,9 @@ class RaftNode(NodeMethods):
         """Send the commands that later() has queued, transfer leadership, and stop. Does nothing if the node has
         stopped.
 
-        Blocks at most timeout_seconds. By default the method waits for the pending calls as long as the cluster answers
-        them, and then for at most Config.stop_timeout_seconds. The exit of the process stops a node in the same way.
+        Blocks at most timeout_seconds. Without that argument, the method first waits for the pending calls, as long as
+        the cluster keeps answering them. The rest of the stop then takes at most Config.stop_timeout_seconds. The exit
+        of the process stops a node in the same way.
         """
         if timeout_seconds is not None:
             check_timeout(timeout_seconds)
@@ -279,11 +280,12 @@ class RaftNode(NodeMethods):
             node.tune(heartbeat_interval_seconds=0.2, election_timeout_seconds=2.0)
 
         changes: fields of Config that need no restart (docs/configuration.md). All or none are changed. The changes are
-        lost when the node restarts. Settings that must be equal on all nodes have to be set on each, as `geraft config
-        set` does; read leases and exclusive leases stay valid while the nodes differ.
+        lost when the node restarts. Settings that must be equal on all nodes have to be set on each, as
+        `geraft config set` does. The guarantees of "lease" reads and of lease_seconds() hold even while the nodes have
+        different values.
 
-        Raises ConfigError for fields that are not tunable and for invalid values, NodeStopped, and OutcomeUnknown if
-        the node did not apply the change in time.
+        Raises ConfigError for invalid values, and for settings that can't change while the node runs. Raises
+        NodeStopped if the node does not run, and OutcomeUnknown if the node did not apply the change in time.
         """
         check_timeout(timeout_seconds)
         timeout_seconds = call_limit(timeout_seconds)
@@ -297,22 +299,25 @@ class RaftNode(NodeMethods):
         return config
 
     def lease_seconds(self) -> float:
-        """Return the number of seconds during which no other node can become leader; 0.0 if this node may not be
-        the leader.
+        """Return the number of seconds during which no other node can become leader; 0.0 if it is not certain that this
+        node is the leader.
 
         Call this method before work that only the leader may do. The signals leader_confirmed and leader_lost mark when
-        to begin and end such work. Unlike the signals, this value is correct even if the process was suspended in
-        between. The method sends no messages, and reads a clock that continues while the machine sleeps. The guarantee
-        depends on Config.clock_drift_max.
+        to begin and end such work. A signal may be out of date if the process was suspended, but the result of this
+        method is correct even then. The method sends no messages, and reads a clock that continues while the machine
+        sleeps. The result is reliable as long as the speeds of the nodes' clocks differ by at most
+        Config.clock_drift_max.
 
         A result above 0.0 needs an exclusive lease: a period during which the followers vote for no other node. The
-        leader requests the exclusive lease when this method is called, or when leader_confirmed or leader_lost has a
-        receiver. The followers grant it a few heartbeats later, and keep renewing it until 10 s after its last use.
+        leader requests the exclusive lease when this method is called, or when a receiver is connected to the signal
+        leader_confirmed or leader_lost. The followers grant it a few heartbeats later, and keep renewing it until 10 s
+        after its last use.
 
-        No other node leads during a period that this method has returned, even if later calls return 0.0 because
-        leadership was transferred or lost. So a transfer of leadership waits for the end of that period, while writes
-        continue. The wait is at most 0.9 s by default, and in stop() at most half of the stop timeout. A leader that
-        learns of a later term steps down, but takes no part in elections until the period has ended.
+        Once this method has returned a period, no other node becomes leader before that period ends. This holds even if
+        the node loses or gives up leadership meanwhile, so that later calls return 0.0. A transfer of leadership
+        therefore waits for the end of the period, while writes continue. By default the wait is at most 0.9 s. During
+        stop(), it is at most half of the stop timeout. A leader that learns of a newer election (a higher term) steps
+        down, but takes no part in elections until the period has ended.
 
         After geraft.open, call this method as `obj.node.raft_node.lease_seconds()`.
         """
@@ -325,9 +330,10 @@ class RaftNode(NodeMethods):
         return seconds if is_exclusive else 0.0
 
     def leader_elsewhere(self) -> Client | None:
-        """Return None, which means that callers wait on this node and not through a client of the leader.
+        """Always return None. A caller that waits for a change of the state then waits on this node, and does not ask
+        the leader.
 
-        The node's own copy of the state wakes waiting callers in this process. For internal use.
+        Waiting callers in this process wake up when the node's own copy of the state changes. For internal use.
         """
         return None
 

@@ -50,7 +50,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
 
     A command is applied completely or not at all. By raising Refused, a method declares that it has changed nothing.
     After any other exception, the node restores its last copy of the state, and replays the commands that came after
-    that copy. The copy takes memory, but the rebuild takes time only when a method fails.
+    that copy. Keeping the copy always costs memory, whereas restoring and replaying cost time only when a method fails.
     """
 
     def __init__(self, make: Callable[[], ReplicatedObject]) -> None:

@@ -23,7 +23,7 @@ class CommandFuture(Generic[R_co]):
     If the call fails and get() never raises its error, the error is logged. That happens when the future is
     garbage-collected, or at the exit of the process.
 
-    name: the name of the command, for that log record.
+    name: the name of the command, which appears in the log message about an error that get() never raised.
     """
 
     def __init__(self, name: str = "command") -> None:
@@ -42,8 +42,8 @@ class CommandFuture(Generic[R_co]):
     def get(self, timeout_seconds: float | None = None) -> R_co:
         """Block until the command is applied, and return its result, or raise the error of the call.
 
-        The wait ends at the latest when the call's own time limit has passed, which begins when the call is sent. Any
-        thread may call get(), any number of times.
+        get() never waits beyond the command's own timeout, which is counted from the moment when the command is sent.
+        Any thread may call get(), any number of times.
 
         timeout_seconds: a shorter limit for this wait. When it passes, get() raises OutcomeUnknown, and may be called
         again.

@@ -21,8 +21,8 @@ class Context:
     time: the log time of the entry that is being applied. In a query, it is the log time of the last applied entry.
     index: the log index of the same entry. Calls made with many() share one entry.
 
-    An object that is created directly and not on a node, as in a test, has its own time and index: each command is the
-    next entry, and time advances only through pass_time.
+    An object that is created directly and not on a node, as in a test, simulates its own time and log index. Each
+    command raises the index by one, and time advances only through pass_time.
     """
 
     __slots__ = (
@@ -52,17 +52,17 @@ class Context:
     def elapsed_seconds(self) -> float:
         """The time for which the cluster has had a leader. Use it for durations, such as a time to live.
 
-        With a single voter, it also counts the time in which the node did not run.
+        In a cluster with a single voter, elapsed_seconds also counts the time in which the node did not run.
         """
         return self.time.elapsed_seconds
 
     @property
     def generation(self) -> int:
-        """A number that rises when the cluster is recovered from one log store or restored from a backup. Log indexes
-        can recur after that.
+        """A number that rises when the cluster is recovered from one surviving node's data, or restored from a backup.
+        The indexes of lost entries can then be used again for new entries.
 
-        For a value that must never decrease, such as a fencing token, use the pair (generation, counter), with a
-        growing counter from your state.
+        For a value that must never decrease, such as a fencing token, keep a growing counter in your state, and use the
+        pair (generation, counter). A restore can set the counter back, but it raises the generation.
         """
         return self.time.generation
 
@@ -79,8 +79,8 @@ class Context:
         store
         its value.
 
-        The numbers are not secret: they can be computed from the log. To get the same numbers, all nodes need the same
-        version of Python.
+        The random numbers are not secret: they can be computed from the log. To get the same numbers, all nodes need
+        the same version of Python.
         """
         if self._random is None:
             from random import Random

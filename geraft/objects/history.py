@@ -37,8 +37,8 @@ def method_calls(command: bytes, result: bytes | GeraftError | None = None) -> l
 
     result: the command's result, as the feed returns it.
 
-    A call with an error has changed nothing. Decoding does not need the class of the object, but the types of the
-    arguments must be registered.
+    A call that ended with an error did not change the object. Decoding does not need the class of the object, but the
+    types of the arguments must be registered.
     """
     try:
         parts = read_call(command, unpack_bounded)  # the log contains refused calls, too

@@ -66,8 +66,9 @@ class CommandCall(Generic[P, R_co]):
         Pending calls are sent in batches, in the order in which they were made. This method blocks only if very many
         calls are pending. The time limit of a call begins when it is sent.
 
-        The end of a `with` block, the node's stop(), the client's close() and the exit of the process wait for all
-        pending calls, as long as the cluster answers. An error that no get() has raised is logged.
+        geraft waits for all pending calls at the end of a `with` block, in the node's stop(), in the client's close(),
+        and when the process exits. It waits only as long as the cluster keeps answering. If a call fails and you never
+        fetch its error with get(), the error is logged.
         """
 
 
@@ -242,8 +243,8 @@ def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
     old method for existing log entries: see docs/objects.md.
 
     While you deploy a new version of a command, callers use the old version until all members have the new one. A
-    member that does not answer is assumed to have only the old version. Every node refuses a log entry that does not
-    call a command of the class.
+    member that does not answer is assumed to have only the old version. If a log entry holds anything other than a call
+    of one of the class's commands, every node refuses that entry.
     """
     if method is None:
         return lambda method: Command(method, name, version)

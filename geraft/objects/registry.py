@@ -53,7 +53,8 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
     Each process that uses the object has to register the class. A dataclass is stored as its fields, and restored
     without calling __init__ or __post_init__; a field that is added later needs a default.
 
-    Raises ConfigError for other classes, and for a name under which another class is already registered.
+    Raises ConfigError if the class is neither a dataclass nor an enum, or if another class is already registered under
+    the name.
     """
     if kind is None:
         return lambda kind: _register(kind, name)

@@ -70,11 +70,13 @@ class ReplicatedObject:
     - more than 100 different dict keys or set members with the same hash()
     - integer keys that are chosen to make a dict or set slow.
 
-    Containers may be nested 64 levels deep, of which 30 may be containers other than lists and dicts. The results of
-    all calls in one log entry may total 64 MiB. Calls beyond that limit are applied, but raise AnswerLost.
+    Containers may be nested 64 levels deep. At most 30 of these levels may be containers other than lists and dicts.
+    The results of all calls in one log entry may total 64 MiB. Calls beyond that limit are applied, but raise
+    AnswerLost.
 
-    The checks of arguments see one call at a time. So an untrusted caller can still slow down a dict of your object by
-    adding colliding numeric keys over many calls. String keys are safe, and geraft.structures is safe with all keys.
+    geraft checks the arguments of each call for keys with colliding hashes, but it does not compare different calls. So
+    an untrusted caller can still slow down a dict of your object by adding colliding numeric keys over many calls.
+    String keys are safe, and geraft.structures is safe with all keys.
 
     geraft.open raises an error if `__init__` sets an attribute of an unsupported type. Attributes that a command sets
     are checked only from time to time. If that check finds an unsupported type, the node logs an error. `geraft status`
@@ -82,32 +84,36 @@ class ReplicatedObject:
 
     Failures: A node keeps an earlier copy of the object in memory. To undo a command that raised an exception, the node
     restores that copy, and replays the commands that came after it. The copy is a snapshot if the state exceeds 4 MiB,
-    or if the class defines snapshot(). After a snapshot is restored, two references to one value have become two
-    separate values. If time_passed raises, the error is logged and its changes are undone.
+    or if the class defines snapshot(). A snapshot does not preserve shared references: if two attributes refer to the
+    same list, for example, each has its own list after the snapshot is restored. If time_passed raises, the error is
+    logged and its changes are undone.
 
     State checks: If the class has no state_hash(), the nodes compare hashes of the object's attributes. They do so only
-    after new entries or a restart, and at most once in ten election timeouts. Hashing takes at most 1% of the leader's
-    time. Computing a hash delays writes about as long as making a snapshot does. Nodes whose __init__ sets different
-    attributes are not compared. state_check_entries=0 turns the checks off.
+    after new entries or a restart. Two comparisons are at least ten election timeouts apart. Hashing takes at most 1%
+    of the leader's time. Computing a hash delays writes about as long as making a snapshot does. Two nodes are not
+    compared if their versions of the class set different attributes in __init__. state_check_entries=0 turns the checks
+    off.
 
-    Edits of the class: After a crash, a node replays the entries since its last snapshot. It raises ClassEdited if
-    their outcomes differ from those of the first run (docs/objects.md). The comparison ignores the text of error
-    messages. For a small object, it also covers the attributes after each batch of entries, as long as that takes at
-    most 0.5% of the time. Attributes that were added or removed are ignored, and so are all attributes of a class with
-    its own snapshot().
+    Edits of the class: After a crash, a node replays the entries since its last snapshot. It raises ClassEdited if a
+    replayed command has a different result or error than when it first ran (docs/objects.md). The comparison ignores
+    the text of error messages. For a small object, the node also compares the object's attributes after each batch of
+    entries. It does so only while that check takes at most 0.5% of the node's time. Attributes that were added or
+    removed are ignored, and so are all attributes of a class with its own snapshot().
 
-    Extra snapshots: So that edited code need not replay old commands, a node makes a snapshot when it stops. It also
-    makes an idle snapshot when no command of the class has run for two seconds. For a state above 200 KB, that time is
-    one second per 100 KB. There are no idle snapshots if the state exceeds 4 MiB, or if compaction_log_bytes is 0. The
-    node skips both kinds of extra snapshot, and logs why, in these cases:
+    Extra snapshots: A node makes a snapshot when it stops, so that it need not replay old commands after you have
+    edited the class. It also makes an idle snapshot when no command of the class has run for two seconds. If the state
+    is larger than 200 KB, the node instead waits one second for each 100 KB. There are no idle snapshots if the state
+    exceeds 4 MiB, or if compaction_log_bytes is 0. The node skips both kinds of extra snapshot, and logs why, in these
+    cases:
 
     - The object refers to the same value twice, or holds a value that can't be stored.
     - A command has changed a class attribute or a global variable (docs/objects.md).
     - A type was registered after the call of geraft.open.
-    - The consumer of a feed has not yet confirmed a call that was refused or failed.
+    - A call was refused or has failed, and the consumer of a feed has not yet confirmed that it has processed that
+      call.
 
-    The snapshot at a stop has to be complete within stop_timeout_seconds. In a process patched by gevent, a signal
-    handler can't wait for the snapshot: let the handler set a flag, and stop the node outside it.
+    The snapshot that a node makes when it stops has to be complete within stop_timeout_seconds. In a process patched by
+    gevent, a signal handler can't wait for the snapshot: let the handler set a flag, and stop the node outside it.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_geraft_context")  # a slot, so that it is not an attribute of the state
@@ -172,14 +178,15 @@ class ReplicatedObject:
 
         timeout_seconds: the time limit of a call. The default is the time limit of the node or client.
         consistency: the consistency of queries: "linearizable", "lease" or "stale", as in RaftNode.read().
-        exactly_once: whether to retry commands whose outcome is unknown. A session of the node ensures that each is
-        applied only once. For a Client, set this option when you create the client.
+        exactly_once: whether to retry commands whose outcome is unknown. The node numbers the commands in a session, so
+        that a retried command is applied only once. For a Client, set this option when you create the client.
         min_index: let the contacted node answer queries from its own state, once it has applied the entry at this
         index. Pass the result of a command's commit() to see that command on any node.
         max_age_seconds: let the contacted node answer queries from its own state, which must include all commands that
         were acknowledged at least max_age_seconds ago.
 
-        Omitted options keep their values. On an object that is not a proxy, this method has no effect.
+        Omitted options keep their values. This method has no effect on an object that was created directly, such as
+        `Bank()` in a test.
         """
         link = self._geraft_link_or_none()
         if link is None:
@@ -194,8 +201,8 @@ class ReplicatedObject:
 
         timeout_seconds: the longest wait. The default is this object's time limit for calls.
 
-        Raises NothingHappened errors, such as ReadTimeout. On an object that is not a proxy, this method returns at
-        once.
+        Raises NothingHappened errors, such as ReadTimeout. This method returns at once on an object that was created
+        directly, such as `Bank()` in a test.
         """
         link = self._geraft_link_or_none()
         return self.context.index if link is None else link.wait_until_applied(index, timeout_seconds)
@@ -241,7 +248,7 @@ class ReplicatedObject:
     def context(self) -> Context:
         """Log time, log index, random numbers and new ids for the methods of the class: the same on every node.
 
-        Only the object that holds the state has a context; a proxy does not.
+        Only the object that holds the state has a `context`. The proxy that geraft.open returns has none.
         """
         context = getattr(self, "_geraft_context", None)
         if not isinstance(context, Context):
@@ -252,7 +259,8 @@ class ReplicatedObject:
     def node(self) -> RaftNode | OpenedNode:
         """The node through which the object is reached, for its status, members and snapshots.
 
-        Raises ConfigError if the object was created directly, as in a test, or is reached through a Client.
+        Reading `node` raises ConfigError if the object was created directly, as in a test, or is reached through a
+        Client.
         """
         link = self._geraft_link_or_none()
         if link is None:

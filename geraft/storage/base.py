@@ -146,8 +146,8 @@ class RaftStorage(ABC):
     def snapshots_path(self) -> str:
         """The directory for snapshots that are kept beside the log; "" if the log store has no path.
 
-        In a node's data directory, this is the subdirectory `snapshots`. If the log has a non-standard name, the
-        directory is named after the log.
+        In a node's data directory, snapshots_path is the subdirectory `snapshots`. If the log has a non-standard name,
+        the directory is named after the log.
         """
         directory, name = os.path.split(self.path)
         if name in LOG_NAMES.values():
@@ -159,8 +159,8 @@ class RaftStorage(ABC):
 
         directory: the directory of the node's snapshots; "" if there is none.
 
-        While the log store is open, no node with another log store may use the directory. In a log store that takes no
-        file lock, this method does nothing.
+        While this log store is open, a node with a different log store can't use the same snapshot directory. This
+        method does nothing if the log store uses no file locks.
         """
         return None
 
@@ -174,25 +174,29 @@ class RaftStorage(ABC):
 
     @abstractmethod
     def initialise(self, identity: Identity, batches: Sequence[EntryBatch]) -> None:
-        """Write the identity and the first entries of a log, in one atomic durable step.
+        """Write the identity (the ids of the cluster, the node and the log store) and the first entries of a log, in
+        one atomic durable step.
 
         Raises BootstrapRefused if the log store has an identity or entries.
         """
 
     @abstractmethod
     def write(self, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
-        """Store the ballot and the batches in one atomic step that is durable on return.
+        """Store the node's term and vote (`ballot`) and the batches of log entries in one atomic step. The data is
+        durable when the method returns.
 
         ballot: the new term and vote; None leaves the stored ballot unchanged. Its voted_for may be any text. The
         special value entries.VOTING_DISABLED marks a log store that has lost acknowledged state.
         batches: the batches to store, in order. Each one replaces all entries at or after its first index.
 
-        Raises LogGap, and changes nothing, if a batch starts after last_index + 1, or at or before the base.
+        Raises LogGap, and changes nothing, if a batch starts after last_index + 1. The same happens if a batch starts
+        at or before the log's base, which is the entry directly before the oldest stored entry.
         """
 
     @abstractmethod
     def read(self, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
-        """Return the entries [first_index, last_index] in order, up to about bytes_max but at least one batch.
+        """Return the entries from first_index to last_index inclusive, in order and in batches. The result is limited
+        to about bytes_max bytes, but includes the first batch even if that batch is larger.
 
         Returns an empty list if the log store has no entry at first_index. Raises StorageCorrupt if the stored bytes
         are damaged.
@@ -200,15 +204,16 @@ class RaftStorage(ABC):
 
     @abstractmethod
     def record_snapshot(self, snapshot: Snapshot) -> None:
-        """Add the snapshot to the catalogue, replacing any record with the same index. The change is durable on
-        return.
+        """Add the snapshot to the log store's list of snapshots, replacing any record with the same index. The change
+        is durable on return.
 
         The app must already have stored the snapshot's data durably. The log does not change.
         """
 
     @abstractmethod
     def forget_snapshot(self, index: int) -> None:
-        """Remove the snapshot of that index from the catalogue, durable on return. No error if there is none.
+        """Remove the snapshot with the given index from the log store's list of snapshots. The change is durable when
+        the method returns. A missing snapshot is not an error.
 
         The node calls this method before it deletes the snapshot's file. So a crash can leave an unused file, but never
         a record without its file.
@@ -216,12 +221,12 @@ class RaftStorage(ABC):
 
     @abstractmethod
     def compact(self, index: int, bytes_max: int) -> EntryId:
-        """Drop the oldest batches that end at or before `index`, in one atomic durable step.
+        """Delete the oldest batches of log entries that end at or before `index`, in one atomic durable step.
 
         Returns the new base of the log, which is the entry directly before the oldest stored entry.
 
-        One call drops whole batches of up to about bytes_max in total, but at least one batch if any may be dropped.
-        Call the method again until the base no longer changes.
+        One call deletes up to about bytes_max bytes, in whole batches of entries. If any batch may be deleted, the call
+        deletes at least one, whatever its size. Call the method again until its result stops changing.
 
         Raises CompactionRefused, and changes nothing, if no recorded snapshot covers the entry at `index`.
         """
@@ -230,15 +235,17 @@ class RaftStorage(ABC):
     def reset(self, snapshot: Snapshot) -> None:
         """Replace the whole log by the snapshot, in one atomic step that is durable on return.
 
-        Used when the log conflicts with committed entries (Raft dissertation 5.1).
+        The node calls this method when its own log conflicts with entries that the cluster has committed (Raft
+        dissertation 5.1).
 
-        Afterwards the log has no entries, and both base and last_entry are the snapshot's last entry. The snapshot's
-        configuration is the only stored configuration, and the catalogue contains the snapshot. Ballot and identity do
-        not change.
+        After reset(), the log has no entries. In the stored state, both `base` and last_entry are the last entry that
+        the snapshot covers. The only stored configuration (set of members) is that of the snapshot, and the list of
+        snapshots contains the snapshot. The node's term, vote and identity do not change.
         """
 
     def recover(self, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
-        """Write a new identity, the ballot and the batches, as `write` does, in one atomic durable step.
+        """Give the log store a new identity, and store `ballot` and `batches` as write() does. All changes form one
+        atomic, durable step.
 
         Used for recovery after the loss of a majority, and for a log store that has not taken part in a cluster yet.
         All log stores of geraft implement it. The default implementation raises StorageError.
@@ -251,22 +258,25 @@ class RaftStorage(ABC):
     def warning(self) -> str:
         """A message about a problem of the log store that an operator should solve; "" if there is none.
 
-        The node's status shows the message. Any thread may read it at any time, so it must not block.
+        The node's status shows the text of `warning`. Any thread may read this property at any time, so your
+        implementation must not block.
         """
         return ""
 
     socket_path: str = ""
     """The Unix socket by which other processes of this machine reach the node; "" if the log store offers none."""
     lease_path: str = ""
-    """The file in which the node shows its read lease to other processes of this machine; "" if the log store offers
-    none."""
+    """The file from which other processes of this machine learn whether the node may answer reads without asking
+    another member (its read lease); "" if the log store offers none."""
     clock_path: str = ""
-    """The file in which a sole voter relates log time to its machine's clock; "" if the log store offers none."""
+    """The file in which a cluster's only voter records how the time in the log corresponds to its machine's clock; ""
+    if the log store offers none."""
     member_address: str = ""
     """The address at which other members reach the node. The node sets it before it calls announce()."""
 
     def announce(self, address: str) -> None:  # noqa: B027  # optional
-        """Publish the node's address for processes that find the log store locked. Called while the node starts."""
+        """Record the node's address, so that another process which finds the log store locked can connect to the node.
+        Called while the node starts."""
 
     @abstractmethod
     def close(self) -> None:

@@ -167,9 +167,9 @@ class FileStorage(DiskStorage):
     An flock on PATH/lock ensures that only one process uses the log store, so use a local file system. To copy a log
     store, close it first.
 
-    Release 0.2.0 and later write format 2. A log store of format 1 is migrated when it is opened: a segment of format 2
-    is added, and the old segments stay until their entries are compacted. If a crash has torn the last write, that
-    write is dropped and its size is logged.
+    Release 0.2.0 and later write version 2 of the file format. When they open a log store of version 1, they continue
+    the log in a new segment file of version 2. The old files stay until their entries are deleted from the log. If a
+    crash has left the last write incomplete, that write is dropped and its size is logged.
     """
 
     native = True

@@ -29,8 +29,8 @@ Image = tuple[StoredState, tuple[EntryBatch, ...]]
 class MemoryStorage(RaftStorage):
     """A log store that keeps its contents as long as the object lives, also across close() and open().
 
-    A new MemoryStorage has no identity. So if a node restarts with a new one, the other members detect that the node
-    has lost its state.
+    Members record the id of each other's log store, and a new MemoryStorage does not have the recorded id. So if a node
+    restarts with a new MemoryStorage, the other members detect that the node has lost its state.
     """
 
     durable = False

@@ -103,7 +103,8 @@ class FileRepository(SnapshotRepository):
 
     A file is written under a temporary name, synced and renamed, and then its directory is synced. So a crash leaves at
     most a temporary file, which the next node that starts with the directory deletes.
-    directory: must belong to this node alone, as a starting node deletes all snapshots there that it did not record.
+    directory: the directory for the snapshots. Do not share it between nodes: at its start, a node deletes every
+    snapshot there that is not recorded in its own log store.
     """
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
@@ -185,9 +186,9 @@ class FsspecRepository(SnapshotRepository):
     url: the location of the snapshots, which is created if necessary. It must belong to this node alone.
     options: arguments of the fsspec file system.
 
-    A file gets its name once it is complete. Every file ends with its length and checksum, so a partial file is
-    never read as a snapshot. On the local file system files are synced; elsewhere durability depends on the file
-    system.
+    A snapshot file gets its final name only when it is completely written. Every file ends with its length and
+    checksum, so a partial file is never read as a snapshot. On the local file system files are synced; elsewhere
+    durability depends on the file system.
 
     Raises ConfigError if fsspec or the package for the URL's protocol is missing. Also raises ConfigError for a network
     file system in a process patched by gevent, because the event loop of fsspec does not work there.

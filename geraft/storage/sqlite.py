@@ -184,8 +184,9 @@ class SqliteStorage(DiskStorage):
     An flock on PATH.lock ensures that only one process uses the log store, so use a local file system. To copy a log
     store, close it first or use SQLite's backup.
 
-    Each byte is written twice: to the WAL, and then to the file. The longest pauses occur at checkpoints, which move
-    the WAL into the file every 4 MiB. Later entries reuse the database pages that compaction has freed.
+    Each byte is written twice: to SQLite's write-ahead log (WAL), and then to the main file. The longest pauses occur
+    at checkpoints, which move the WAL into the file every 4 MiB. When old entries are deleted, new entries reuse their
+    space in the file.
 
     Other tools must only read the file. In SQLite before 3.51.3, two connections that write or checkpoint at the same
     moment can damage it (3.50.7 and 3.44.6 also have the fix). A query on the view `entries` reads every batch, which

@@ -45,7 +45,8 @@ class Durations:
 class Measurements:
     """Latencies and event counts of a node.
 
-    Latencies are recorded from the first request for measurements on, and counts from the start of the node.
+    The node begins to record latencies when its measurements are first requested. The counters cover the whole time
+    since the node started.
 
     commit: time from the proposal of a batch to its commit, on the leader.
     apply: time from the commit until the app has applied the batch.

@@ -35,9 +35,11 @@ class PeerStatus:
     clock_ahead_seconds: float = 0.0
     """On a leader, how far the member's wall clock is ahead of the majority's; 0 if unknown."""
     has_read_lease: bool = False
-    """On a leader, whether the member may hold a read lease, so that commits wait for it."""
+    """On a leader, whether the member may hold a read lease, which lets it answer reads without asking the leader. If
+    so, each commit waits for that member."""
     read_lease_refused_seconds: float = 0.0
-    """On a leader, the time until the member may get a read lease again, after it has delayed commits; otherwise 0."""
+    """On a leader, the time until the member may get a read lease again. It is 0 unless the leader refuses read leases
+    to the member because the member has delayed commits."""
     is_behind: bool = False
     """On a leader, whether the member lags. A member lags if it needs a snapshot, lacks the first entry of the leader's
     term, or lacks an entry that was committed five seconds ago."""
@@ -63,7 +65,7 @@ class ReceiverStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FeedStatus:
-    """Position of a feed's consumer, according to the entries that the reporting node has applied.
+    """How far the consumer of a feed has read the log. The values come from the reporting node's own copy of the data.
 
     node_id: the id of the node that owns the feed. It is "" for a feed of the whole cluster. It is also "" if the owner
     was removed from the cluster, and store_id then identifies the owner.
@@ -80,13 +82,13 @@ class FeedStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatabaseStatus:
-    """Status of a database of geraft.db, according to the entries that the reporting node has applied.
+    """Status of a database of geraft.db, as it is after the last entry that the reporting node has applied.
 
-    On the leader, the status covers the writers of all machines. On another member, it covers only the writers of that
-    member's machine, and large transactions.
+    On the leader, the status covers the writers of all machines. On another member, it covers only two kinds
+    of writers: those on that member's machine, and those with a large transaction.
 
     commits: the number of write transactions since the database was created.
-    waiting_writers: the number of connections that wait for the write lease.
+    waiting_writers: the number of connections that wait for the write lease, which is a transaction's turn to write.
     holder: the process that holds the write lease, as "host:pid"; "" if there is none. Clients supply this text, so
     escape it before you display it.
     """
@@ -168,7 +170,7 @@ class NodeStatus:
     receivers: tuple[ReceiverStatus, ...] = ()
     """The receivers of signals that were slow or have raised an exception."""
     hub_stalls: int = 0
-    """Number of stalls of a hub or of the whole process."""
+    """Number of times that a gevent event loop (a hub) or the whole process has stalled."""
     hub_stalled_seconds: float = 0.0
     """Total duration of the stalls. Each is measured at the moment when it is detected."""
     feeds: tuple[FeedStatus, ...] = ()
@@ -186,18 +188,20 @@ class NodeStatus:
     state_error: str = ""
     """Why the app's state is in quarantine (it differs from the majority's); empty if it is not.
 
-    apply_error then has the same text.
+    While state_error is not empty, apply_error has the same text.
     """
     feature_level: int = 0
-    """Feature level of the cluster at last_applied; 0 before 0.2.0."""
+    """The cluster's feature level (the version of the rules for applying entries) at the entry last_applied. It is 0 if
+    the node's release is older than 0.2.0."""
     feature_level_supported: int = 0
-    """Highest feature level of the node's release; 0 before 0.2.0."""
+    """Highest feature level that the node's release supports; 0 if that release is older than 0.2.0."""
     feature_level_allowed: int = 0
-    """Highest feature level that the node's settings permit; 0 before 0.2.0."""
+    """Highest feature level that the node's settings permit; 0 if its release is older than 0.2.0."""
     clock_ahead_seconds: float = 0.0
     """On a leader, how far its wall clock is ahead of the wall clocks of a majority."""
     date_ahead_seconds: float = 0.0
-    """On a leader, how far the date and time in the log, which apps see, are ahead of the wall clocks of a majority."""
+    """On a leader, how far the log's timestamp is ahead of the wall clocks of a majority. Apps get their date and time
+    from that timestamp."""
     state_difference: str = ""
     """On a leader, a description of the members whose states differ, but which are not in quarantine (see state_error).
     Empty if no difference is known."""
@@ -213,7 +217,8 @@ class NodeStatus:
     generation: int = 0
     """A number that each restore and recovery of the cluster raises, as in ClusterInfo."""
     run_id: str = ""
-    """A random id that the node draws at each start, so that copies of a directory differ. Empty before 0.4.0."""
+    """A random id that the node draws at each start, so that nodes which run on copies of one data directory can be
+    told apart. Empty before 0.4.0."""
     vote_error: str = ""
     """Why the node can't vote although it should be a voter. Empty if it can vote, or is a learner on purpose."""
     disk_free_bytes: int = 0
@@ -233,17 +238,19 @@ class NodeStatus:
     lists_founders: bool = False
     """Whether the cluster was created with the member list in listed_ids."""
     has_read_lease: bool = False
-    """Whether the node holds a read lease; always false before 0.5.0."""
+    """Whether the node holds a read lease, which lets it answer reads without asking another member. Always false
+    before release 0.5.0."""
     lease_reads_local: int = 0
-    """Number of reads under the node's read lease since its start, including those of attached processes.
+    """Number of reads since the node's start that its read lease allowed without asking another member. It includes the
+    reads of other processes that share the node.
 
-    The processes count without a lock, so the number may be a little too low.
+    The processes update lease_reads_local without a lock, so the number may be a little too low.
     """
     lease_reads_asked: int = 0
     """Number of reads with the consistency "lease" that had to ask the leader or a majority.
 
-    A read is counted on the node that receives it first. The leader's count includes the reads of clients, because
-    clients send them to the leader.
+    lease_reads_asked counts a read on the node that receives the read first. The leader's count includes the reads of
+    clients, because clients send them to the leader.
     """
 
 
@@ -254,8 +261,8 @@ class ClusterInfo:
     leader_id: "" if no leader is known.
     members: all members, including the learners.
     cluster_id: the id of the cluster, which a restore or a recovery changes.
-    identity: a random id of the cluster, which a restore or a recovery keeps. It is "" below feature level 3, and until
-    the node has applied the entry that sets it.
+    identity: a random id of the cluster, which a restore or a recovery keeps. It is "" until the node has applied the
+    entry that sets it. It is also "" while the cluster follows the rules of an older release (a feature level below 3).
     generation: 0 for a cluster that was never restored or recovered. Each restore and recovery raises it.
     """
 
