@@ -36,7 +36,8 @@ class NoLeader(NothingHappened):
 
 
 class ProposalDropped(NothingHappened):
-    """The leader did not append the command: too many bytes are uncommitted, or it is transferring leadership."""
+    """The leader did not append the command: either too much data is still waiting to be committed, or the leader is
+    handing its leadership to another node."""
 
 
 class MemberTooOld(ProposalDropped):
@@ -74,13 +75,13 @@ class MembershipPending(NothingHappened):
 
 
 class CatchUpFailed(NothingHappened):
-    """A node did not answer or did not catch up, so it did not become a voter. If it was added by this call, it was
-    removed again."""
+    """A node did not become a voter, because it did not answer or did not catch up with the leader's log. If the failed
+    call had added the node to the cluster, the node was removed again."""
 
 
 class TransferFailed(NothingHappened):
-    """The leader did not change: the transfer did not start, or was aborted before the target was asked to start an
-    election."""
+    """A transfer of leadership failed, and the leader did not change. Either the transfer did not start, or it was
+    aborted before the intended new leader was asked to start an election."""
 
 
 class SnapshotFailed(NothingHappened):
@@ -97,10 +98,10 @@ class Unreachable(NothingHappened):
 
 
 class NoFitProcess(Unreachable):
-    """No process runs the node of the opened data directory, because the process that should take the node over failed
-    to start it.
+    """The node of the opened data directory is not running. A process tried to take the node over, but could not start
+    it.
 
-    The message names that process and its error, such as ClassEdited.
+    The message names the process that could not start the node, and its error, such as ClassEdited.
     """
 
 
@@ -115,12 +116,13 @@ class WrongCluster(Unreachable):
 
 
 class UnknownGroup(NothingHappened):
-    """The node has no node of the requested group. The message lists the groups that it has."""
+    """The called process runs no node of the requested group. A group is one of many clusters that share the same
+    processes. The message lists the groups that the process does run."""
 
 
 class Conflict(NothingHappened):
-    """A transaction over replicated dicts timed out, because on every try another writer changed items that it had
-    read."""
+    """A transaction over replicated dicts timed out, because on every try another writer changed items that the
+    transaction had read."""
 
 
 class Rejected(GeraftError):
@@ -132,7 +134,8 @@ class ConfigError(Rejected, ValueError):
 
 
 class AccessDenied(Rejected):
-    """The caller lacks the permission. The message names the missing access role, or the fault of the certificate."""
+    """The caller lacks the permission. The message names the missing access role, or says what is wrong with the
+    caller's certificate."""
 
 
 class CommandTooLarge(Rejected, ValueError):
@@ -148,10 +151,11 @@ class ReadFailed(Rejected):
 
 
 class NodeForked(Rejected, NothingHappened):
-    """The node runs in the parent process of this forked child. The message shows how to reach it with a Client.
+    """The call was made in a forked child process, but the node runs in the parent process. The message shows how to
+    reach the node with a Client.
 
-    It is both a NothingHappened and a Rejected: nothing happened, and the call fails again each time it is repeated in
-    this process.
+    NodeForked is a subclass of both NothingHappened and Rejected: nothing happened, and the call fails again each time
+    it is repeated in this process.
     """
 
 
@@ -169,16 +173,18 @@ class Refused(Rejected):
 
 
 class WrongKind(Refused, TypeError):
-    """The structure of that name is of another kind, or holds a value of another type. Nothing was changed."""
+    """The requested name belongs to another kind of structure (a queue instead of a dict, for example), or the
+    structure holds a value of another type. Nothing was changed."""
 
 
 class FeatureLevelTooLow(Refused):
-    """The command or one of its arguments needs a higher feature level than the cluster has. Nothing was written."""
+    """The command or one of its arguments needs a higher feature level than the cluster has. The feature level is the
+    version of the rules by which all nodes apply entries. Nothing was written."""
 
 
 class FeedTaken(Rejected):
-    """This consumer lost its feed: another consumer opened it, the feed was dropped, or the cluster was recovered from
-    a backup or a single log store."""
+    """This consumer can no longer read its feed, the stream of applied commands. Either another consumer opened the
+    feed, the feed was dropped, or the cluster was rebuilt from a backup or from the data of a single node."""
 
 
 class ArgumentRefused(Rejected, TypeError):
@@ -210,10 +216,11 @@ class PartlyApplied(GeraftError):
 class LeaseLost(GeraftError, RuntimeError):
     """The caller has lost a lock, a queue message or a similar claim, which another process may hold now.
 
-    Either the claim lease was not renewed in time, or the structure was deleted.
+    Either the caller's hold on the item expired because it was not renewed in time, or the structure (such as the lock
+    or queue) was deleted.
 
-    The caller's work since the loss may have overlapped with the work of the new holder. Fencing tokens protect against
-    that (see geraft.structures.Token).
+    After the caller lost the lock or other item, the caller and the new holder may have worked at the same time. To
+    protect against that, use a fencing token, a number that rises with each new holder (see geraft.structures.Token).
     """
 
 
@@ -223,7 +230,7 @@ class AnswerLost(GeraftError):
 
 
 class AnswerForgotten(AnswerLost):
-    """The write of a session was applied once, but the cluster did not store its answer, which was too large."""
+    """An exactly-once write was applied, but its answer was too large for the cluster to store."""
 
 
 class OutcomeUnknown(GeraftError, TimeoutError):
@@ -238,10 +245,11 @@ class OutcomeUnknown(GeraftError, TimeoutError):
 
 
 class SessionExpired(OutcomeUnknown):
-    """The cluster has dropped the session of the write: newer sessions took its place, or the cluster was recovered.
+    """The cluster has dropped the client session, the record by which it detects this client's repeated writes. Either
+    newer sessions took its place, or the cluster went through a disaster recovery.
 
-    This request did not apply the write, and no retry will. If the write was sent before, it may have been applied
-    before the session expired.
+    The attempt that raised this error did not apply the write, and no retry will. But an earlier attempt, if there was
+    one, may have applied the write before the client session expired.
     """
 
     may_still_happen = False
@@ -259,27 +267,30 @@ class AddressInUse(StartRefused):
 
 
 class BootstrapRefused(StartRefused):
-    """The bootstrap list does not fit the cluster in the log store, or the log store is empty and there is no list."""
+    """The given member list does not fit the cluster whose data the node holds. Also raised if a node without data is
+    given no member list."""
 
 
 class JoinRefused(StartRefused):
-    """The cluster refuses this node: its log store holds other state, or another member has its id or address."""
+    """The node could not join the cluster. For example, it already holds data that does not fit the cluster, another
+    member has the same id or address, or no member answered."""
 
 
 class RecoveryRefused(StartRefused):
-    """The log store holds no log from which a cluster could be recovered, or its state can't be read."""
+    """The log store holds no log from which a cluster could be recovered, or the node's stored data can't be read."""
 
 
 class ClassEdited(StartRefused):
-    """A replay of a replicated object's commands has produced different results than their first run.
+    """The node ran the logged commands of a replicated object again, and got different results than the first time.
 
-    The code of the commands was edited, or is not deterministic. The message names the first entry and method that
-    differ, and the remedies.
+    The code of the commands was edited, or is not deterministic. The message names the first log entry whose result
+    changed, and the method that this entry calls. It also says what you can do.
     """
 
 
 class GrpcHubTaken(StartRefused):
-    """gRPC's gevent mode belongs to another hub of this process (see docs/gevent.md)."""
+    """gRPC can work with only one gevent event loop (hub) in a process, and is already bound to another one (see
+    docs/gevent.md)."""
 
 
 # Errors of stores -----------------------------------------------------------------------------------------------------
@@ -296,7 +307,7 @@ class StorageError(GeraftError):
 class StorageLocked(StorageError):
     """A running process holds the lock of the log store.
 
-    holder: the id of that process.
+    holder: the id of the process that holds the lock.
     address: the address of the node in that process, or "" if its node is not running yet.
     """
 
@@ -315,11 +326,12 @@ class StorageForeign(StorageError):
 
 
 class StoreOutdated(StorageForeign):
-    """The cluster permanently refuses this log store, because it was replaced, or is an older disk image or a copy.
+    """The cluster permanently refuses this node's stored data. Either the node was replaced, or its files are an older
+    disk image or a copy.
 
     reason: the first part of the message, without the advice.
-    can_rejoin: whether the node joins by itself once its files are set aside, because it has the member list and a
-    secret.
+    can_rejoin: whether the node will join the cluster again by itself once its old files are moved away. For that, the
+    node needs the member list and a secret.
     """
 
     def __init__(self, reason: str, advice: str = "", *, path: str = "", can_rejoin: bool = False) -> None:
@@ -337,8 +349,8 @@ class StorageFailed(StorageError):
 
 
 class LogGap(StorageError):
-    """The append does not follow the last entry, so it would leave a gap in the log."""
+    """The entries to append do not directly follow the last stored entry, so they would leave a gap in the log."""
 
 
 class CompactionRefused(StorageError):
-    """The log can't be compacted up to that index, as no snapshot covers the entries."""
+    """The log entries up to the requested index can't be deleted, because no snapshot includes their changes."""

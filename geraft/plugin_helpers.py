@@ -16,8 +16,9 @@ _Receiver = TypeVar("_Receiver", bound=Callable[..., object])
 def ignores_attached(receiver: _Receiver) -> _Receiver:
     """Mark a function or a method as a receiver that needs only the signals of nodes in its own process.
 
-    A process that is attached to the node of another process does not fetch signals for such a receiver. If the
-    process fetches them for another receiver, the marked one gets them too, so it must still check its sender.
+    When the node runs in another process, geraft normally fetches its signals for the receivers in this process. A
+    receiver with this decorator causes no such fetching. But it does get the signals that are fetched for other
+    receivers, so it must still check the sender.
     """
     receiver._geraft_ignores_attached = True  # type: ignore[attr-defined]
     return receiver

@@ -4,12 +4,12 @@ An exception of a plugin is logged, and affects neither nodes nor the command li
 imported if it is listed in GERAFT_PLUGINS_OFF, or passed to switch_off().
 
 A plugin should use only documented names of geraft. For a signal that older releases lack, write `getattr(signals,
-"snapshot_created", None)`. A receiver may call node.apply, but that delays its next signals until a majority has
-answered.
+"snapshot_created", None)`. A signal receiver may write with node.apply. That call blocks until a majority has answered,
+so the receiver gets its next signals late.
 
-Log stores and snapshot repositories of plugins are for `geraft serve`; a program passes them to RaftNode and
-to_raft_app itself. Health checks apply to geraft.web.readiness, and so to the readiness pages of geraft-flask and
-geraft-django.
+`geraft serve` finds the log stores and snapshot repositories of plugins by name. In your own program, pass the log
+store to RaftNode and the repository to to_raft_app yourself. geraft.web.readiness runs the health checks of plugins, so
+these checks affect the readiness pages of geraft-flask and geraft-django.
 """
 
 from __future__ import annotations
@@ -26,20 +26,22 @@ if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
 GROUP = "geraft.plugins"
-"""Entry point group of callables without arguments that connect receivers to geraft.signals. The first node of a
-process calls them."""
+"""Entry point group for plugins that connect receivers to geraft.signals. Each entry point is a callable. The first
+node that starts in a process calls it without arguments."""
 VERBS = "geraft.verbs"
 """Entry point group of click commands, run by `geraft NAME`."""
 STORES = "geraft.stores"
-"""Entry point group of callables that return a RaftStorage for a path, chosen by `geraft serve --storage NAME`."""
+"""Entry point group for log stores. Each entry point is a callable that takes a path and returns a RaftStorage. Select
+one with `geraft serve --storage NAME`."""
 REPOSITORIES = "geraft.repositories"
-"""Entry point group of callables that return a SnapshotRepository for a URL, chosen by `geraft serve --snapshots
-NAME://...`."""
+"""Entry point group for snapshot repositories. Each entry point is a callable that takes a URL and returns a
+SnapshotRepository. Select one with `geraft serve --snapshots NAME://...`."""
 HEALTH = "geraft.health"
-"""Entry point group of callables that take a NodeStatus and return why the node can't serve requests, "" if it can."""
+"""Entry point group for health checks. Each entry point is a callable that takes a NodeStatus. It returns the reason
+why the node can't serve requests, or "" if the node can."""
 PAGES = "geraft.pages"
-"""Entry point group of callables that take a node and return a WSGI application, which the port of the node serves
-below /NAME."""
+"""Entry point group for plugin pages. Each entry point is a callable that takes a node and returns a WSGI application.
+The node serves that application on its own port, under the path /NAME."""
 KINDS = {
     GROUP: "hook",
     VERBS: "verb",
@@ -56,7 +58,8 @@ OFF_VARIABLE = "GERAFT_PLUGINS_OFF"
 class Plugin(NamedTuple):
     """One installed entry point.
 
-    error: exception raised when it was loaded or called, None if there was none or it is off.
+    error: the exception that the plugin raised when it was loaded or called. None if the plugin raised nothing or is
+    switched off.
     off: whether it is switched off, and so was not imported.
     package: name and version of its package.
     """
@@ -78,7 +81,8 @@ _searched = False
 
 
 def switch_off(*names: str) -> None:
-    """Do not load these plugins in this process; without names, load none. Call it before the first node starts.
+    """Switch off the named plugins in this process, or all plugins if you pass no names. Call this function before the
+    first node starts.
 
     Has the same effect as the environment variable GERAFT_PLUGINS_OFF.
     """
@@ -95,8 +99,8 @@ def load_plugins_once() -> None:
 def load_plugins(group: str = GROUP) -> list[Plugin]:
     """Load the plugins of the group in the order of their names. Logs and skips those that fail.
 
-    Plugins of the group geraft.plugins are also called, once per process however often this function is called. The
-    first node that starts in a process loads that group automatically.
+    For the entry point group geraft.plugins, this function also calls each plugin after loading it. Each plugin is
+    called only once per process. The first node that starts in a process loads that group automatically.
     """
     global _searched
     if group != GROUP:

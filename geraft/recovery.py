@@ -1,6 +1,6 @@
 """Disaster recovery: make a new cluster from the log store of one node, after the majority is lost for good.
 
-A recovery loses every acknowledged write that the chosen log store lacks.
+A recovery loses every acknowledged write that is missing on the node from which you recover.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from geraft.replicated import sessions
 from geraft.storage.base import Identity, RaftStorage, StoredState
 
 READ_BYTES = 1 << 20
-"""Number of bytes of log entries that are read at a time when their terms are rewritten."""
+"""How many bytes of the log a recovery reads at a time, when it has to correct the term numbers of entries."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,9 +62,9 @@ def _holding(state: StoredState) -> Holding:
 def verify(storage: RaftStorage) -> list[str]:
     """Read the snapshot, the database pages and the entries that the node needs at its start, without changing them.
 
-    Returns a list of warnings. There is a warning for each damaged snapshot that the node does not need. There is also
-    a warning if the snapshots were not checked, because they are not stored beside the log. Raises the errors of
-    inspect(), and RecoveryRefused if the state can't be read.
+    Returns a list of warnings. There is a warning for each damaged snapshot that the node does not need. Snapshots that
+    are not stored beside the log can't be checked, which also causes a warning. Raises the errors of inspect(), and
+    RecoveryRefused if the state can't be read.
     """
     state = storage.open()
     try:
@@ -112,13 +112,15 @@ def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None, ac
     start with empty log stores and join.
     accept_damage: True omits verify(), so that the readable part of a damaged state can be saved.
 
-    One atomic, durable write sets a new cluster id and appends a configuration entry. That entry's term is the term of
-    the last entry plus one. From then on the members of the old cluster can't join the new cluster with their old log
-    stores. Votes and later terms of the old cluster are dropped, and all sessions for exactly-once writes expire.
-    Entries with terms too high for any real cluster get lower terms.
+    One atomic, durable write sets a new cluster id and appends a log entry that lists the new members. That entry's
+    term is the term of the last entry plus one. From then on the members of the old cluster can't join the new cluster
+    with their old log stores. The node discards its vote, and any higher term that it saw in the old cluster. All
+    client sessions, which detect repeated writes, expire. If an entry has a term so high that real elections can't have
+    reached it, the term is lowered.
 
-    Entries that only other nodes hold are lost, even if they were acknowledged. Entries in this log store count as
-    committed, even if they were not. Raises the errors of verify(), and ConfigError if `voters` lacks this node.
+    Entries that only other nodes hold are lost, even if they were acknowledged. The new cluster treats all entries in
+    this log store as committed, even those that the old cluster never committed. Raises the errors of verify(), and
+    ConfigError if `voters` lacks this node.
     """
     state = storage.open()  # stays locked to the end, so that no other process writes between reading and appending
     try:

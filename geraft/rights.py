@@ -61,8 +61,8 @@ class AccessRule(NamedTuple):
     """Rule for one client.
 
     client: the client's name, or "*" for all clients without a rule of their own.
-    read, write: the key prefixes that the client may only read, and those that it may also write. "" stands for all
-    keys.
+    read, write: key prefixes. The client may read the keys that match `read`, and may both read and write those that
+    match `write`. "" stands for all keys.
     """
 
     client: str

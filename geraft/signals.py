@@ -9,17 +9,19 @@
 
 The sender is the RaftNode. The other arguments are keyword arguments, and later releases may add some: end your
 signature in **_. Exceptions of receivers are logged. A receiver that blocks gets a queue of its own, and delays neither
-the node nor other receivers. blinker holds receivers weakly, so keep a reference to each. If no receiver can run at
-all, up to 10,000 signals are kept. docs/signals.md has details.
+the node nor other receivers. blinker holds receivers weakly, so keep a reference to each. While signals can't be
+delivered to any receiver, the node queues the newest 10,000. docs/signals.md has details.
 
-`connect(report, sender=node)` receives the signals of one node only. With `sender=store.node`, the receiver gets that
-OpenedNode as the sender, wherever the node runs. In an attached process the sender is always the OpenedNode, and a
-receiver that blocks delays the others. If a majority answers the leader again after leader_lost, leader_confirmed
-follows.
+`connect(report, sender=node)` receives the signals of one node only. If `store` is an object from geraft.open, you can
+pass `sender=store.node`, which is an OpenedNode. The receiver then gets that OpenedNode as the sender, whichever
+process runs the node. In a process that uses the node of another process, the sender is always the OpenedNode. In such
+a process, a receiver that blocks delays the other receivers.
 
-A receiver that connects late gets the last role_changed, leader_changed and configuration_changed, and also
-leader_confirmed if the node is still the confirmed leader. A receiver must be a plain function: connect() refuses an
-`async def` with a RuntimeWarning.
+A leader that has sent the signal leader_lost may regain contact with a majority. It then sends leader_confirmed again.
+
+A receiver that you connect while the node already runs still gets the latest role_changed, leader_changed and
+configuration_changed. It also gets leader_confirmed, if the node has sent that signal and no leader_lost since. A
+receiver must be a plain function: connect() refuses an `async def` with a RuntimeWarning.
 """
 
 from __future__ import annotations
@@ -141,16 +143,18 @@ def _signal(name: str, doc: str) -> NamedSignal:
 
 # Life of the node
 
-node_started = _signal("node_started", "The node runs and answers. No arguments.")
+node_started = _signal("node_started", "The node is running and answers calls. No arguments.")
 node_stopping = _signal("node_stopping", "stop() was called, or the node failed. No arguments.")
 node_stopped = _signal(
     "node_stopped",
-    "The node has stopped, and every caller has an answer. cause: Exception, None if stop() was called.",
+    "The node has stopped, and every pending call has returned or raised. cause: Exception, None if stop() was called.",
 )
 hub_stalled = _signal(
     "hub_stalled",
-    "A part of the process is blocked. what: hub, app, interpreter or process (docs/signals.md); seconds: float, the"
-    ' duration so far; stack: str, the stack trace of the blocking code, "" if unknown.',
+    "A part of the process is blocked. what: str, the blocked part, which is `hub` (the node's event loop), `app`"
+    " (your gevent event loop), `interpreter` (a C function holds the GIL) or `process` (suspended or without CPU"
+    " time), see docs/signals.md; seconds: float, the duration so far; stack: str, the stack trace of the blocking"
+    ' code, "" if unknown.',
 )
 disk_slow = _signal(
     "disk_slow",
@@ -166,17 +170,19 @@ role_changed = _signal(
 )
 leader_changed = _signal(
     "leader_changed",
-    'The node learned of a new leader, or lost the known one. leader_id: str, "" if none is known; term: int.',
+    'The node learned of a new leader, or no longer knows of any leader. leader_id: str, "" if none is known; term:'
+    " int.",
 )
 leader_confirmed = _signal(
     "leader_confirmed",
-    "The node leads, and no other server can lead until this node has sent leader_lost. Delivered before all waiting"
-    " signals. term: int.",
+    "This node is the leader, and no other node can become the leader until this node has sent leader_lost. This"
+    " signal is delivered ahead of any other queued signals. term: int.",
 )
 leader_lost = _signal(
     "leader_lost",
-    "Another server may lead soon: end all work reserved for the leader. Delivered before all waiting signals. term:"
-    " int; seconds_left: float, time until another server can lead, 0 if this process was suspended meanwhile.",
+    "Another node may soon become the leader, so stop any work that only the leader may do. This signal is delivered"
+    " ahead of any other queued signals. term: int; seconds_left: float, the time until another node can become the"
+    " leader, or 0 if that time ran out while this process was suspended.",
 )
 transfer_ended = _signal(
     "transfer_ended",
@@ -188,13 +194,15 @@ transfer_ended = _signal(
 
 committed = _signal(
     "committed",
-    "Entries were committed, one signal per batch. Signals that wait for a slow receiver are merged. first_index,"
-    " last_index: int, the range of log indexes, with both ends included.",
+    "Entries were committed. One signal is sent for each batch of entries. If several of these signals queue up for"
+    " a slow receiver, they are merged into one. first_index, last_index: int, the range of log indexes, with both"
+    " ends included.",
 )
 applied = _signal(
     "applied",
-    "The app has applied these entries, or a snapshot in their place. Signals that wait for a slow receiver are"
-    " merged. first_index, last_index: int, the range of log indexes, with both ends included.",
+    "The app has applied a range of log entries, or has loaded a snapshot that includes them. If several of these"
+    " signals queue up for a slow receiver, they are merged into one. first_index, last_index: int, the range of log"
+    " indexes, with both ends included.",
 )
 apply_failed = _signal(
     "apply_failed",
@@ -203,8 +211,8 @@ apply_failed = _signal(
 )
 apply_stuck = _signal(
     "apply_stuck",
-    "The app is stuck at an entry. Sent after five seconds. index: int; seconds: float, the duration so far; error:"
-    " str, the reason as far as known.",
+    "The app is stuck while applying a log entry. The signal is sent after five seconds. index: int; seconds: float,"
+    " the duration so far; error: str, the reason as far as known.",
 )
 state_diverged = _signal(
     "state_diverged",
@@ -213,8 +221,8 @@ state_diverged = _signal(
 )
 log_compacted = _signal(
     "log_compacted",
-    "Entries covered by a snapshot were deleted from the log. Signals that wait for a slow receiver are merged."
-    " index: int, the index of the last deleted entry.",
+    "Entries covered by a snapshot were deleted from the log. If several of these signals queue up for a slow"
+    " receiver, they are merged into one. index: int, the index of the last deleted entry.",
 )
 
 write_traced = _signal(
@@ -228,8 +236,9 @@ write_traced = _signal(
 
 configuration_changed = _signal(
     "configuration_changed",
-    "The node uses a new set of members, committed or not. voters, learners: dict of address by id; outgoing: dict of"
-    " address by id, the old voters while several voters are being replaced; index: int, the log index of the change.",
+    "The node uses a new set of members. The log entry with this change may not be committed yet. voters, learners:"
+    " dict of address by id; outgoing: dict of address by id, the old voters while several voters are being replaced;"
+    " index: int, the log index of the change.",
 )
 peer_connected = _signal(
     "peer_connected",
@@ -237,20 +246,21 @@ peer_connected = _signal(
 )
 peer_lost = _signal(
     "peer_lost",
-    "The connection to another member broke. Also sent if the connection is no longer needed. peer: str, the member's"
-    " id; reason: str.",
+    "The connection to another member broke. The signal is also sent when a connection is closed because it is no"
+    " longer needed. peer: str, the member's id; reason: str.",
 )
 peer_caught_up = _signal(
     "peer_caught_up",
-    "The node leads, and a lagging member has received all committed entries. A new leader sends this signal for each"
-    " member. peer: str, the member's id; index: int.",
+    "This node is the leader, and a lagging member has received all committed entries. A new leader sends this"
+    " signal for each member. peer: str, the member's id; index: int.",
 )
 
 # Snapshots
 
 snapshot_created = _signal(
     "snapshot_created",
-    "A snapshot was stored durably: made here, or received from the leader. index, size_bytes: int.",
+    "A snapshot was stored durably. This node either made the snapshot, or received it from the leader. index,"
+    " size_bytes: int.",
 )
 snapshot_failed = _signal(
     "snapshot_failed",
@@ -258,8 +268,9 @@ snapshot_failed = _signal(
 )
 snapshot_fetch = _signal(
     "snapshot_fetch",
-    "The node is receiving a snapshot from the leader. Sent a few times a second, and at the end. Signals that wait"
-    " for a slow receiver are merged. leader_id: str; index, fetched_bytes, size_bytes: int.",
+    "The node is receiving a snapshot from the leader. Sent a few times a second, and at the end. If several of"
+    " these signals queue up for a slow receiver, they are merged into one. leader_id: str; index, fetched_bytes,"
+    " size_bytes: int.",
 )
 snapshot_installed = _signal(
     "snapshot_installed",
@@ -270,6 +281,6 @@ snapshot_installed = _signal(
 
 lease_lost = _signal(
     "lease_lost",
-    "This process lost a lock or another claim, because the claim lease could not be renewed. The sender is the Lock"
-    " or other object that held it. kind, name: str; token: Token.",
+    "This process lost a lock or a similar item, because it could not renew its time-limited hold on the item. The"
+    " sender is the object that held the item, such as the Lock. kind, name: str; token: Token.",
 )

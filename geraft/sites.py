@@ -23,17 +23,18 @@ if TYPE_CHECKING:
 LONE_ADDRESS = "127.0.0.1:7001"
 """Default address of the node of a site that names no members. Another port is chosen if this one is in use."""
 OWN_WRITES = "own_writes"
-"""Value of the setting CONSISTENCY with which the local node answers reads, once it has applied the visitor's
-writes."""
+"""A value of the setting CONSISTENCY. The local node answers a visitor's reads, but first waits until it has applied
+that visitor's writes."""
 PER_REQUEST: Final = "request"
-"""Value of the setting CONSISTENCY with which a web request asks only once for the newest version of a database."""
+"""A value of the setting CONSISTENCY. In each web request, only the first query to a database checks with the leader
+that the local copy is current."""
 
 
 def consistency_of_databases(setting: str) -> Literal["linearizable", "lease", "request", "stale"]:
-    """Return the argument of geraft.db.connect for a value of the setting CONSISTENCY.
+    """Convert a value of the setting CONSISTENCY to the argument `consistency` of geraft.db.connect.
 
-    With "own_writes" each read asks the cluster for the newest version, so it sees the visitor's commits on any machine
-    without a cookie.
+    "own_writes" is converted to "linearizable", so each read first checks that the local copy of the database is
+    current. Visitors therefore see their own commits on any machine, and no cookie has to track their writes.
     """
     for consistency in ("lease", PER_REQUEST, "stale"):
         if setting == consistency:
@@ -42,7 +43,8 @@ def consistency_of_databases(setting: str) -> Literal["linearizable", "lease", "
 
 
 def consistency_of_structures(setting: str) -> str:
-    """Return the consistency of the replicated object's reads for a value of the setting CONSISTENCY."""
+    """Convert a value of the setting CONSISTENCY to the consistency that is used for reading the site's replicated
+    object."""
     return {PER_REQUEST: "linearizable", OWN_WRITES: "stale"}.get(setting, setting)
 
 
@@ -56,18 +58,18 @@ class SiteNode(NamedTuple):
 NODE_FINDERS: list[Callable[[str], SiteNode | None]] = []
 """Functions that framework plugins register, so that a database URL can use the node of a web site.
 
-Each function gets the real path of a directory, or "" for the current site, and opens that site's node. It returns None
-if no site of its framework has that directory.
+Each function in this list opens the node of a site. Its argument is the real path of the site's data directory, or ""
+for the current site. The function returns None if no site of its framework uses that data directory.
 """
 
 BEFORE_OPEN: list[Callable[[Site], None]] = []
-"""Functions that Site.open() calls first. The `geraft` command of a site registers such a function, so that it can run
-before the site opens its node."""
+"""Functions that Site.open() calls first. A site's management command `geraft` registers such a function, so that the
+command can run before the site opens its node."""
 
 
 class HiddenText(str):
-    """Text that repr() does not show, so that error pages in debug mode and error trackers do not record it with local
-    variables."""
+    """A string whose repr() hides its content. This keeps the content out of debug error pages and error trackers,
+    which record local variables."""
 
     __slots__ = ()
 
@@ -90,9 +92,9 @@ class Site:
     setting_format: a format string that turns a word such as MEMBERS into the name of the framework's setting, for
     error messages.
 
-    Without `id`, the node uses the id stored in its directory, or else the id of the member at an address of this
-    machine. If there is neither, the name of the directory becomes the id. If the site has a secret, the directory's
-    name must also be the id of a member at an address of this machine.
+    Without `id`, the node uses the id stored in its data directory. If none is stored, it uses the id of the member
+    whose address belongs to this machine. As a last resort, the name of the data directory becomes the id. With a
+    secret, this last resort works only if the member of that name has an address of this machine.
     """
 
     directory: str
@@ -125,8 +127,8 @@ class Site:
     def node_id(self) -> str:
         """Return the id of this machine's node. May block for DNS queries. Raises ConfigError.
 
-        The first of these applies: the id in the settings, the id that the directory has stored, the member at an
-        address of this machine, the name of the directory.
+        The method looks for the id first in the settings, and then in the data directory. Next it looks for a member
+        whose address belongs to this machine. As a last resort, it uses the name of the data directory.
         """
         from geraft.node.own_id import own_id
 
@@ -190,7 +192,8 @@ class Site:
             raise ConfigError(str(error)) from None  # without the frames, whose variables hold parts of the secret
 
     def open(self) -> Any:
-        """Run the node or attach to it, and return the site's object. Blocks and raises like geraft.open()."""
+        """Run the node, or connect to the process that runs it, and return the site's replicated object. Blocks and
+        raises like geraft.open()."""
         from geraft import opening
 
         for call in BEFORE_OPEN:
@@ -230,7 +233,8 @@ class Site:
         """Return a client that accepts only the cluster to which the site's directory belongs.
 
         Returns None if the site lists its members and has no node on this machine. Raises NodeStopped if the site runs
-        alone and its node is stopped, because another site may be using the node's address by now.
+        alone (without `members` and `join`) and its node is stopped. A client would be unsafe then, because the node of
+        another site may have taken the free address.
         """
         from geraft.node.directory_client import directory_client
         from geraft.opening import storage_in
@@ -314,8 +318,8 @@ class SiteSettings(NamedTuple):
     def risk_of_deploys(self, code_directories: Iterable[str | os.PathLike[str]]) -> str:
         """Return a warning if the node's directory lies within the site's project; else "".
 
-        code_directories: directories of the site's code. For a Python package, the directory that contains its
-        top-level package counts as the project.
+        code_directories: directories of the site's code. If such a directory is a Python package, the parent directory
+        of the top-level package is checked instead.
         """
         directory = Path(self.directory).resolve()
         for given in code_directories:

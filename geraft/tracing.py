@@ -1,6 +1,7 @@
 """Distributed tracing: the interface of a tracer, and the trace context of each traced call.
 
-Tracing is off until trace_with is called. While it is off, its only cost is one look-up in an empty dict per batch.
+Tracing is off until trace_with is called. While it is off, its only cost is one look-up in an empty dict for each batch
+of log entries.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class Tracer(ABC):
 
     @property
     def on(self) -> bool:
-        """Whether spans are recorded at present. Read at each call."""
+        """Whether spans are recorded at present. geraft checks this property before each call that it could trace."""
         return True
 
     @abstractmethod

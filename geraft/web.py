@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 RETRY_SECONDS = 1
-"""Value of the HTTP header Retry-After for temporary errors. An election takes less time."""
+"""Value of the HTTP header Retry-After for temporary errors. Electing a new leader usually takes less time."""
 REPAIR_SECONDS = 30
 """Value of the HTTP header Retry-After for errors that an operator has to repair."""
 
@@ -82,8 +82,8 @@ class Answer(NamedTuple):
         return "application/problem+json", json.dumps(problem) + "\n"
 
     def site_page(self, accept: str, render: Callable[[str], str | None]) -> str | None:
-        """Return the site's error page 503.html as a replacement for the text of body(); None if it does not apply or
-        fails.
+        """Render the site's template 503.html, to be sent instead of the text of body(). Returns None if the status is
+        not 503, the client does not prefer HTML, or the template is missing or fails.
 
         render: a function that renders the named template, or returns None if the site lacks it. It must not run
         context processors, which may need the cluster.
@@ -125,8 +125,9 @@ def answer_to(error: BaseException) -> Answer | None:
     - 503 with Retry-After: the failed call changed nothing, so browsers, clients and load balancers may retry. Earlier
     writes of the same request to structures or objects are not undone.
     - 504: the operation may have happened.
-    - 409: the application refused the operation (the answer has its message), the operation conflicted with other
-    writers, or the request committed a transaction of geraft.db before it failed.
+    - 409: the application refused the operation, and the response contains the application's message. This status is
+    also used if the operation conflicted with other writers, or if the request failed after it had committed a
+    transaction of geraft.db.
 
     Examples of bugs are an argument of the wrong type, or a command that raised KeyError. Leave them to the framework,
     which logs a traceback and answers with status 500.
@@ -154,9 +155,9 @@ def readiness(
 ) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status (200 or 503) and the JSON body of a readiness check for a load balancer.
 
-    The check reads current data in the same way as a view does, also from the files of the databases. The process is
-    ready if that read succeeds. Its node must also be able to vote if it should be a voter (docs/admin.md), and all
-    health checks of plugins must pass. Blocks for some seconds at most. The body has no file paths and addresses,
+    The check reads current data, as a view would. That includes reading from the database files. The process is ready
+    if that read succeeds. In addition, all health checks of plugins must pass, and a node that is meant to be a voter
+    must be able to vote (docs/admin.md). Blocks for some seconds at most. The body has no file paths and addresses,
     because anyone may read it.
 
     node: the node, or a function that opens it. If that function raises, the node counts as not ready.
@@ -221,23 +222,27 @@ FINGERPRINT_DIGITS = 16
 
 
 class SiteNames:
-    """Gives each web site that shares a cluster its own structure names, so that the sites' sessions stay separate.
+    """Keeps the sessions and other structures of several web sites in one cluster apart, by giving each site its own
+    names for them.
 
         sessions = store.cache(SiteNames(store, [SECRET_KEY, *SECRET_KEY_FALLBACKS]).own("sessions"))
 
-    The first site that uses a name gets it unchanged. That site therefore finds the data of releases before 0.2, in
-    which all sites used the same name. For any other site, the site's identity is appended to the name. The cluster
-    maps each secret key to an identity, so a site keeps its identity when its key is rotated. Thread-safe.
+    The first site that asks for a structure name, such as "sessions", gets that name without a suffix. Releases before
+    0.2 never added a suffix, so that site still finds the data that they stored. Every other site gets the name with a
+    suffix, which is called the site's identity. The cluster records which identity belongs to each SECRET_KEY, so a
+    site keeps its identity when you rotate its key. Thread-safe.
 
-    A site that has a new key and does not list its older keys counts as a new site, and a warning is logged. The
-    warning names the earlier identity if the cluster knows only one other site. If exactly one earlier site has the
-    same `program`, the new site takes over that site's lasting structures (see own()), such as its tasks.
+    A site that has a new SECRET_KEY and does not list its older keys counts as a new site, and a warning is logged. If
+    the cluster knows only one other site, the warning shows that site's identity. If exactly one earlier site passed
+    the same argument `program`, the new site inherits some structures of that site, such as its tasks. These are the
+    structures whose names come from `own(name, lasting=True)`.
 
     store: the cluster's Structures object.
     secret_keys: the present key first, then the keys that it replaced. Without any key, names stay unchanged.
     site: a name from the site's settings. If given, it identifies the site instead of the keys.
-    program: text that describes the site's code and data apart from its keys, and is equal in all its processes. For
-    Django it consists of the settings module, ROOT_URLCONF, ALLOWED_HOSTS and the default database with its user.
+    program: text that describes the site's code and data, so that the site can be recognised without its secret keys.
+    The text must be equal in all processes of the site. For Django it consists of the settings module, ROOT_URLCONF,
+    ALLOWED_HOSTS and the default database with its user.
     """
 
     def __init__(self, store: Any, secret_keys: Sequence[str | bytes], site: str = "", program: str = "") -> None:
@@ -251,7 +256,8 @@ class SiteNames:
     def own(self, name: str, *, lasting: bool = False) -> str:
         """Return the name under which this site stores the structure `name`.
 
-        The first call for a name blocks for a few calls to the cluster, and raises their errors.
+        The first time that you pass a name, this method sends a few requests to the cluster and waits for them. If a
+        request fails, the method raises its error.
 
         lasting: whether the structure holds data that must survive a change of the secret key. Pass the same value at
         each use of a name.
@@ -325,7 +331,7 @@ MARK_SECONDS = 2.0
 NOW = "now"
 """Cookie value for a visitor whose last write has an unknown log index.
 
-The visitor's next read must then see all writes that were committed before that read.
+With this cookie value, the visitor's next read must see all writes that were committed before that read.
 """
 
 
@@ -375,8 +381,9 @@ class Visits:
             new_mark = visit.mark()               # for the cookie, unless it is ""
 
     The mark is a cookie value that records the log position of the visitor's last write. A load balancer may send the
-    next request to a node that has not applied that write yet. A stale read then waits for the write. Visitors that
-    write nothing never wait. Sign the cookie, because a forged mark makes reads wait.
+    next request to a node that has not applied that write yet. A read with the consistency "stale" then waits until
+    that node has applied the write. Visitors that write nothing never wait. Sign the cookie, because a forged mark
+    makes reads wait.
     """
 
     def __init__(self) -> None:
@@ -388,7 +395,7 @@ class Visits:
 
     @contextmanager
     def visit(self, mark: str) -> Iterator[Visit]:
-        """Handle one HTTP request within this block, and yield its Visit.
+        """Return a context manager that yields a Visit. Handle one HTTP request inside its `with` block.
 
         mark: the cookie value that Visit.mark() returned in an earlier request, or "" if there is none.
         """

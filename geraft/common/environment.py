@@ -27,8 +27,8 @@ def typed_path(text: str) -> str:
     """Strip quotes and spaces from a path, and expand ~. Raises ValueError for an unexpanded variable or an unpaired
     quote.
 
-    If a file or directory has exactly the given text as its path, the text is returned unchanged, because an earlier
-    release may have created it.
+    If a file or directory has exactly the given text as its path, the text is returned unchanged. The reason is that an
+    earlier release may have created a path that contains the quotes, spaces or ~ literally.
     """
     if os.path.lexists(text):
         return text
@@ -57,7 +57,7 @@ def from_environment(name: str, read: Callable[[str], Value], default: Value, wh
 
     Raises ConfigError, with the variable's name and value, if `read` raises ValueError.
 
-    what: a description of the expected value, for that error message.
+    what: a description of the expected value, for the error message about an invalid value.
     """
     text = typed(os.environ.get(name, ""))
     if not text:

@@ -46,18 +46,19 @@ def to_microseconds(seconds: float) -> int:
 
 
 class EntryTime(NamedTuple):
-    """Log time of a batch, in microseconds.
+    """The time that the leader records in a batch of log entries, in microseconds.
 
     elapsed_us: the total time for which the cluster has had a leader. It increases from entry to entry.
-    wall_us: the Unix time that the clocks of a majority have reached. From feature level 2 on it can decrease from one
-    entry to the next, but only if the clocks of a majority were wrong.
+    wall_us: the Unix time that the clocks of a majority have reached. It can decrease from one entry to the next only
+    if the clocks of a majority were wrong. It never decreases in a cluster whose feature level (the version of its
+    rules) is below 2.
     """
 
     elapsed_us: int = 0
     wall_us: int = 0
 
     def or_later(self, other: EntryTime) -> EntryTime:
-        """Return the maximum of each field."""
+        """Return an EntryTime that has, in each field, the greater of the values in `self` and `other`."""
         if other.elapsed_us >= self.elapsed_us and other.wall_us >= self.wall_us:
             return other
         return EntryTime(max(self.elapsed_us, other.elapsed_us), max(self.wall_us, other.wall_us))
@@ -123,12 +124,13 @@ class EntryKind(IntEnum):
     COMMAND = 2
     CONFIGURATION = 3
     SESSION = 4
-    """Writes of a client session. The session table applies each of them once."""
+    """Writes of a client session. Each write is applied only once, even if the client sends it again."""
     LEVEL = 5
-    """Raises the feature level of the cluster. Releases before 0.2.0 refuse a batch of this kind."""
+    """Raises the cluster's feature level, the version of its rules for applying entries. Releases before 0.2.0 refuse a
+    batch of this kind."""
     VERDICT = 6
-    """A leader's decision whether the members apply or refuse an earlier entry that may exhaust their time or
-    memory. Used from feature level 2 on."""
+    """The leader's decision about an earlier entry that may need too much time or memory. It says whether the members
+    apply or refuse that entry. Used from feature level 2 on."""
 
 
 COMMAND_KINDS = frozenset({EntryKind.COMMAND, EntryKind.SESSION, EntryKind.LEVEL, EntryKind.VERDICT})
@@ -145,10 +147,11 @@ No server has this id.
 class Ballot(NamedTuple):
     """The current term, and the candidate that this node voted for in that term ("" for none, or VOTING_DISABLED).
 
-    The ballot is durable before any reply that depends on it is sent.
+    A node saves its term and vote on disk before it sends any reply that depends on them.
 
-    silent_seconds: how long the node must neither vote nor campaign after a restart, even if its settings have
-    changed. This time is at least as long as any read lease or exclusive lease that the node has granted to a leader.
+    silent_seconds: how long the node must neither vote nor start an election after a restart, even if its settings have
+    changed. Before the restart, the node may have guaranteed a leader a period without a new election (a read lease or
+    exclusive lease). The wait is at least as long as any such period.
     """
 
     term: int
@@ -178,12 +181,13 @@ class EntryBatch:
 
     commands: one command per entry. A NOOP or CONFIGURATION batch has one entry, whose command is empty. The commands
     of SESSION, LEVEL and VERDICT entries are the messages SessionCommand, LevelCommand and VerdictCommand of
-    proto/geraft.proto. The core does not decode them.
+    proto/geraft.proto. geraft's Raft algorithm does not decode them.
     configuration: the new configuration; set if and only if kind is CONFIGURATION.
-    time: the log time of all entries of the batch.
+    time: the time that the leader recorded for all entries of the batch.
     trace: the trace context of a write that is being traced, or empty. Raft ignores it.
-    check: the state check, in a NOOP batch at which all nodes compare their states.
-    encoded: the encoded batch. It is cached when first needed, so that the disk and all peers share it.
+    check: a StateCheck, if this is a NOOP batch that makes all nodes compare their states.
+    encoded: the encoded batch. It is cached when first needed, so that the same bytes can be written to disk and sent
+    to all other members.
     size_bytes: the approximate size of the batch on the wire.
     """
 

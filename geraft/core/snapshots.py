@@ -11,13 +11,14 @@ from geraft.core.membership import Configuration
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The record of a snapshot of the app's state after last_entry, with all that a node needs to continue from
-    there.
+    """The metadata of a snapshot, which a node needs to continue from that snapshot. The snapshot itself holds the
+    app's state after last_entry.
 
-    configuration: the configuration in force at last_entry.
-    configuration_index: the index of the entry with that configuration.
+    configuration: the cluster's members as of last_entry.
+    configuration_index: the index of the entry that set these members.
     size_bytes, checksum: the size and the CRC-32 of the snapshot's bytes, which the app keeps.
-    sessions: the encoded ClusterState at last_entry. Only the applier decodes it.
+    sessions: geraft's own replicated data at last_entry, such as client sessions, as an encoded ClusterState. Only the
+    part of the node that applies entries decodes it.
     """
 
     last_entry: EntryId

@@ -37,7 +37,7 @@ class KeyMissing(StorageFailed):
 
 
 class EncryptedRepository(SnapshotRepository):
-    """Encrypts the snapshots in another repository.
+    """Wraps a snapshot repository, and encrypts the snapshots that are stored in it.
 
         openssl rand -hex 32 > snapshots.key
         to_raft_app(app, EncryptedRepository(FsspecRepository("s3://bucket/n1"), "snapshots.key"))
@@ -47,8 +47,8 @@ class EncryptedRepository(SnapshotRepository):
     change keys, add the new key at the top, and remove the old one when no snapshot needs it any more. Without its key
     a snapshot is lost.
 
-    The log, and snapshots that other nodes fetch, are not encrypted by this class. `geraft backup --key-file` encrypts
-    backups.
+    This class does not encrypt the log. Nor does it encrypt a snapshot on its way to another node.
+    `geraft backup --key-file` encrypts backups.
     """
 
     def __init__(self, repository: SnapshotRepository, keys: str | os.PathLike[str] | Keys) -> None:

@@ -49,10 +49,10 @@ class SecretTls(Tls):
 
     Raises ConfigError, whose message never contains the secret.
 
-    The key of the authority is a P-256 key, derived with HMAC-SHA-512; the process's own key is random. During a
-    rotation the old authority cross-signs the new one. Quotes, spaces and line ends around a secret are ignored, and a
-    secret of fewer than 32 characters raises ConfigError. GERAFT_SECRET_FILE is read when a node or client is created.
-    A RaftHost with a secret needs `id=`.
+    The key of the certificate authority is a P-256 key, derived from the secret with HMAC-SHA-512. The process's own
+    key is random. While you rotate the secret, the authority of the old secret also signs the authority of the new
+    secret. Quotes, spaces and line ends around a secret are ignored, and a secret of fewer than 32 characters raises
+    ConfigError. GERAFT_SECRET_FILE is read when a node or client is created. A RaftHost with a secret needs `id=`.
     """
 
     is_from_secret = True

@@ -37,9 +37,10 @@ class BatchInfo(Protocol):
 
 
 def resolve_overlaps(batches: Sequence[EntryBatch]) -> Sequence[EntryBatch]:
-    """Return the batches that remain after a write, without the parts that later batches of the same write replace.
+    """Return the batches of one write without overlaps. Where two batches overlap, the later batch replaces entries of
+    the earlier one.
 
-    The result is consecutive. It replaces all stored entries at or after its first index.
+    The returned batches have consecutive indexes. They replace all stored entries from the first of these indexes on.
     """
     if all(left.last_index + 1 == right.first_index for left, right in pairwise(batches)):
         return batches
@@ -54,7 +55,8 @@ def resolve_overlaps(batches: Sequence[EntryBatch]) -> Sequence[EntryBatch]:
 
 
 def check_no_gap(state: StoredState, batches: Sequence[EntryBatch], *, path: str = "") -> None:
-    """Raise LogGap unless each batch, written in order, would start after the base and leave no gap in the log."""
+    """Raise LogGap if writing the batches in order would leave a gap in the log. Also raise it if a batch starts at or
+    before `state.base`, the entry up to which the log was deleted."""
     last_index = state.last_entry.index
     for batch in batches:
         if not state.first_index <= batch.first_index <= last_index + 1:
@@ -72,7 +74,7 @@ def check_no_gap(state: StoredState, batches: Sequence[EntryBatch], *, path: str
 def after_write(
     state: StoredState, identity: Identity | None, ballot: Ballot | None, resolved: Sequence[BatchInfo]
 ) -> StoredState:
-    """Return the state after a write. Tuples that do not change remain the same objects.
+    """Return the StoredState after a write. Its unchanged tuples are reused, not copied.
 
     resolved: the written batches, which must not overlap (see resolve_overlaps).
     """
@@ -128,13 +130,13 @@ def select_entries(stored: Iterable[EntryBatch], first_index: int, last_index: i
 
 
 def after_snapshot_recorded(state: StoredState, snapshot: Snapshot) -> StoredState:
-    """Return the state with the snapshot in the catalogue."""
+    """Return the StoredState after adding the snapshot to its list of snapshots."""
     others = (other for other in state.snapshots if other.index != snapshot.index)
     return replace(state, snapshots=tuple(sorted((*others, snapshot), key=lambda each: each.index)))
 
 
 def after_snapshot_forgotten(state: StoredState, index: int) -> StoredState:
-    """Return the state without the snapshot of that index in the catalogue."""
+    """Return the StoredState after removing the snapshot with the given index from its list of snapshots."""
     return replace(state, snapshots=tuple(other for other in state.snapshots if other.index != index))
 
 
@@ -151,7 +153,8 @@ def check_compaction(state: StoredState, index: int, *, path: str = "") -> None:
 
 
 def next_base(state: StoredState, stored: Iterable[EntryBatch], index: int, bytes_max: int) -> EntryId:
-    """Return the base after one call of RaftStorage.compact. Raises CompactionRefused.
+    """Return the id of the entry up to which one call of RaftStorage.compact deletes the log. That entry is called the
+    base. Raises CompactionRefused.
 
     stored: all stored batches, in order. They are consumed only as far as needed.
     """
@@ -166,7 +169,7 @@ def next_base(state: StoredState, stored: Iterable[EntryBatch], index: int, byte
 
 
 def after_compact(state: StoredState, base: EntryId) -> StoredState:
-    """Return the state after compaction has dropped all entries up to and including base."""
+    """Return the StoredState after all entries up to and including the entry `base` were deleted."""
     if base == state.base:
         return state
     first_index = base.index + 1

@@ -42,9 +42,11 @@ from geraft.testing.ports import is_taken
 T = TypeVar("T")
 
 PATIENT = ("--set", "acceptable_pause_seconds=3")
-"""Options for nodes of tests that are not about elections: on a busy machine, a node may stall for two seconds.
+"""Options of `geraft serve` that make the cluster tolerate short pauses of a node. Use them in tests that are not about
+elections, because a node on a busy machine may stall for two seconds.
 
-Leadership transfers, membership changes and votes still use the election timeout.
+These options do not extend the time limits of leadership transfers, membership changes and votes, which still use the
+election timeout.
 """
 
 START_TIMEOUT_SECONDS = 60.0
@@ -54,7 +56,7 @@ STATUS_TIMEOUT_SECONDS = 2.0
 WAIT_SECONDS = DefaultSeconds(30.0)
 STATUS_SECONDS = DefaultSeconds(15.0)
 CLIENT_SECONDS = DefaultSeconds(10.0)
-"""Default of timeout_seconds for the clients of a Cluster. The fixture patient_limits raises it."""
+"""Default of timeout_seconds for the clients of a Cluster. The fixture patient_limits increases it."""
 
 
 def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = WAIT_SECONDS) -> T:
@@ -243,7 +245,7 @@ class Cluster:
     listen: the address on which a node listens, by id. It is needed if the node's member address is that of a proxy.
     options: additional arguments of `geraft serve` for all nodes.
     options_of: a function that returns additional arguments for a single node.
-    patched: the number of nodes, counted from the last, that run in a process monkey-patched by gevent.
+    patched: how many nodes run in a process monkey-patched by gevent. The last nodes of the cluster are chosen.
     prefix_of: a function that returns a wrapper command for a node. The command must exec the rest of its arguments.
     certificates: the issuer of credentials for nodes and clients. Passing it turns on TLS for all connections.
     secret: the secret that nodes and clients use instead of certificates. The default is GERAFT_SECRET.
@@ -452,7 +454,8 @@ class Cluster:
     def status(self, node: str, timeout_seconds: float = STATUS_SECONDS) -> NodeStatus:
         """Return the node's status. Raises Unreachable or ReadTimeout.
 
-        Repeats a failed request while the node runs, as the node may stall for a while on a slow machine.
+        A failed status request is retried if the node is still running, because the node may stall for a while on a
+        slow machine.
         """
         deadline = time.monotonic() + call_limit(timeout_seconds)
         while True:
@@ -504,15 +507,15 @@ class Cluster:
 
 
 OUTSIDE = "outside"
-"""The name that stands for all clients outside a LinkedCluster, as the sender or receiver of a link."""
+"""The name for all clients outside a LinkedCluster. Use it in place of a node id to name one end of a network link."""
 
 
 class LinkedCluster(Cluster):
     """A Cluster whose traffic passes through TCP proxies (`links`), so that a test can disturb the network.
 
-    Each node reaches each other node through a separate proxy. The member addresses belong to proxies too, which serve
-    the clients outside the cluster (OUTSIDE). Only this object and the clients that it creates connect to the nodes
-    directly.
+    Each node reaches each other node through a separate proxy. The addresses in the member list also lead to proxies.
+    Clients outside the cluster (`OUTSIDE`) connect through those proxies. Only this object and the clients that it
+    creates connect to the nodes directly.
     """
 
     def __init__(
@@ -555,9 +558,10 @@ class LinkedCluster(Cluster):
 
 
 class NamespacedCluster(Cluster):
-    """Cluster with a network namespace for each node; `links` cuts connections between nodes, or to OUTSIDE.
+    """Cluster with a network namespace for each node; `links` cuts connections between nodes, or between a node and the
+    clients (`OUTSIDE`).
 
-    This process must be alone in its namespace (`unshare --net`). Raises NamespacesUnavailable.
+    This process must be alone in its network namespace (`unshare --net`). Raises NamespacesUnavailable.
     """
 
     def __init__(

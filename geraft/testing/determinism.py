@@ -1,5 +1,5 @@
-"""Check that the same log leads to the same state on every node, by replaying it under the conditions that can
-differ between nodes.
+"""Check that the same log leads to the same state on every node. The check replays the log several times, and varies
+the conditions that can differ between nodes, such as the clock.
 
 assert_deterministic() and check_determinism() run the check. The docstring of check_determinism() lists the replays.
 
@@ -41,7 +41,7 @@ AppFactory = Callable[[], RaftApp | SimpleRaftApp | ReplicatedObject]
 ItemsOf = Callable[[bytes], Mapping[Any, Any]]
 
 CHECKPOINTS_MAX = 200
-"""Maximum number of checkpoints, which are spread evenly over the log.
+"""Maximum number of checkpoints, the entries at which replays are compared. They are spread evenly over the log.
 
 At each checkpoint, states and answers are compared and a snapshot is restored.
 """
@@ -50,13 +50,14 @@ SHOWN_MAX = 5
 _RAISED, _REFUSED = "raised ", "refused: "
 """Tags of the outcomes that a replaying process reports instead of a reply."""
 TIME_ZERO = 1_800_000_000.0
-"""Unix time of the log before its first entry, for apps that use the log's time."""
+"""The Unix time at which the timestamps of the replayed log begin. It matters to apps that read these timestamps."""
 RESTORES_ONCE_MAX = 16
 """Maximum number of replays that restore a single snapshot and then continue to the end."""
 LOADED_BEFORE = ("geraft.objects.replicated", "geraft.objects.factory", "geraft.simple", "geraft.testing.fork_server")
-"""Modules that a replaying process may import before its clock is replaced.
+"""The check replays the log in processes with a fake clock. These modules may be imported before that clock is
+installed.
 
-The app's modules are not among them, because they must see the replaced clock.
+The app's modules are imported only after the fake clock is installed, so that they use it.
 """
 
 
@@ -67,7 +68,7 @@ class Difference:
     entry: number of the entry, from 1. command: the command of that entry.
     changed: the condition that was changed for this replay.
     what: "reply", "state", "snapshot" (the app raised an exception), or "answer to query 1".
-    key: the first key that differs, if states can be compared by key.
+    key: the first key that differs, if the states are compared as mappings.
     expected, actual: the values in the reference replay and in this replay, formatted for printing.
     """
 
@@ -92,8 +93,8 @@ class DeterminismResult:
     """Result of check_determinism(), with counts of the comparisons that it made.
 
     states: the number of entries after which states were compared.
-    copies: the number of copied snapshots that were installed.
-    folds: the number of folded snapshots that were installed.
+    copies: the number of installed snapshots that were made by copying the app's state.
+    folds: the number of installed snapshots that were made by applying logged commands to the previous snapshot.
     note: a description of the checks that could not be run, with the reason.
     """
 
@@ -155,23 +156,24 @@ def check_determinism(
     modules that are imported afterwards. time.monotonic is not replaced.
 
     Further replays cover these cases:
-    - The process has applied the commands before.
-    - Snapshots are saved and installed between entries, both copied by the app and folded from the log.
-    - Later commands are applied before a copy is stored or a fold is made, as on a node.
+    - The commands are replayed a second time in the same process.
+    - Snapshots are saved and installed between entries. Both ways to make a snapshot are tried: copying the app's
+    state, and applying logged commands to the previous snapshot (a fold).
+    - The app applies further commands before a snapshot is finished, as it does on a real node.
     - The disk is full at the first attempt of each command, so that a node would have to repeat the command.
     - The refused commands are left out. This finds apps that change their state before they raise Refused.
 
-    Every reply must equal the reply in the first replay, and so must the state wherever it can be read. A log of more
-    than 200 commands is compared at 200 entries. The state of a plain RaftApp is read from the snapshots that it
-    copies, or else from those that it folds. If the app makes no snapshots, only the replies to commands and queries
-    are compared, and `states` in the result is 0.
+    Every reply must equal the reply in the first replay, and so must the state wherever it can be read. If the log has
+    more than 200 commands, the states are compared at only 200 points. To read the state of a plain RaftApp, the check
+    takes a snapshot with copy_snapshot, or else with fold_snapshot. If the app makes no snapshots, only the replies to
+    commands and queries are compared, and `states` in the result is 0.
 
     app_factory: creates an app that shares no file and no global with other apps. It is called often, also in other
     processes, so it must be a module-level class or function, or a string "module:name".
     queries: read requests for process_read. Their answers are compared as well.
     items_of: a function that converts a snapshot to a mapping, so that states are compared without regard to order. By
-    default, JSON objects and the snapshots of a ReplicatedObject or a KeyValueApp are compared by key. Other snapshots
-    must be equal byte by byte.
+    default, JSON objects and the snapshots of a ReplicatedObject or a KeyValueApp are compared like dicts: they must
+    have the same keys and values, in any order. Other snapshots must be equal byte by byte.
 
     Blocks for a few seconds, until all replays are done. Raises ConfigError if the app can't be created in another
     process, and TimeoutError if a process takes longer than timeout_seconds.
@@ -214,7 +216,7 @@ def check_determinism(
 class Surroundings:
     """The conditions under which one process replays the log.
 
-    Every such process gets a fake clock, so that replays differ only in the intended conditions.
+    Every process that replays the log gets a fake clock, so that replays differ only in the intended conditions.
     """
 
     changed: str
@@ -765,7 +767,8 @@ def _compare_entry(
 
 
 def compare_states(expected: bytes, actual: bytes, items_of: ItemsOf | None) -> tuple[Any, str, str] | None:
-    """Return (key, expected, actual) of the first difference between two snapshots; None if they are equal by key."""
+    """Return (key, expected, actual) of the first difference between two snapshots; None if they have the same keys and
+    values."""
     by_key = [_items(snapshot, items_of) for snapshot in (expected, actual)]
     if by_key[0] is None or by_key[1] is None:
         offset = next(
@@ -826,7 +829,7 @@ def _known_kind(app: object) -> str:
 
 
 def reader_of_states(app: object) -> ItemsOf | None:
-    """Return the function that reads the state of an app of this kind by key; None if there is none."""
+    """Return the function that converts a snapshot of this app to a mapping; None if there is none."""
     return _ITEMS_OF.get(_known_kind(app))
 
 

@@ -1,12 +1,13 @@
-"""Check that an app that keeps its state on a disk of its own recovers from a crash at any point.
+"""Check that a DiskRaftApp, a state machine that keeps its state in its own files, recovers from a crash at any point.
 
     def test_it_survives_crashes(tmp_path):
         assert_survives_crashes(lambda directory: Ledger(directory / "ledger.db"), tmp_path, commands, queries=[b"sum"])
 
 The check applies the commands like a node, in groups of random size, and creates snapshots. At each step it simulates a
-crash of the process or a power failure, and opens a new app on the files that would be left. The new app must return
-the records of a single commit that is no older than the newest snapshot. It must answer queries with the state of that
-commit. The remaining commands must then give the same replies and answers as in a run without a crash.
+crash of the process or a power failure, and opens a new app on the files that would be left. The new app's open() must
+return the records as one call of commit() left them. That commit must be no older than the newest snapshot. The app
+must answer queries with the state of that commit. The remaining commands must then give the same replies and answers as
+in a run without a crash.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from geraft.testing.power_loss import Disk, PowerLoss, replaced_syncs
 RECORD = "test/entry"
 OTHER = "test/other"
 TIME_ZERO = 1_800_000_000.0
-"""Unix time of the log before its first entry."""
+"""The Unix time at which the timestamps of the simulated log begin."""
 
 MakeApp = Callable[[Path], DiskRaftApp]
 LosePower = Callable[[Path, random.Random, Mapping[str, int]], None]
@@ -50,10 +51,11 @@ class CrashCounts:
 def cut_wal(directory: Path, rng: random.Random, synced: Mapping[str, int]) -> None:
     """Remove a random part of a SQLite WAL file, as a power loss may do in WAL mode with synchronous=NORMAL.
 
-    Use this function only for runs that write less than 1000 database pages, so that SQLite makes no checkpoint.
+    Use this function only for runs that write less than 1000 database pages. In longer runs SQLite copies the WAL into
+    the database file (a checkpoint), which this function does not take into account.
 
-    synced: the number of bytes that os.fsync or os.fdatasync has synced in each file, by path below the directory.
-    These bytes are kept.
+    synced: the number of bytes that os.fsync or os.fdatasync has synced in each file. The keys are paths relative to
+    `directory`. Synced bytes are never removed.
     """
     for wal in directory.rglob("*-wal"):
         size_bytes = wal.stat().st_size

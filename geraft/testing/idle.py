@@ -40,16 +40,17 @@ _LAST_ROUND_SECONDS = 0.1
 
 
 def wait_until_idle(*nodes: object, timeout_seconds: float = 60.0) -> None:
-    """Block until the nodes have done all pending background work, and all work that this work causes.
+    """Block until the nodes have done all pending background work, including any further work that results from it.
 
-    When the function returns, each node has handled its inbox, synced its log and applied all committed entries. A
-    snapshot that was due or under way is recorded or has failed, the log is compacted, and outdated snapshots are
-    deleted. The receivers of the node's signals have returned, and the logging handlers have all queued records. So a
-    test can assert right afterwards that something did not happen.
+    When the function returns, each node has handled its waiting messages, synced its log and applied all committed
+    entries. A snapshot that was due or under way is recorded or has failed, the log is compacted, and outdated
+    snapshots are deleted. The receivers of the node's signals have returned, and all queued log messages have reached
+    the logging handlers. So a test can assert right afterwards that something did not happen.
 
-    If you pass a leader together with running followers, these followers also hold the leader's whole log, and have
-    applied all committed entries. If these nodes are a majority, the whole log is committed. A follower that is passed
-    without its leader only finishes what it has received.
+    If you pass a leader together with running followers, the function also waits until these followers hold the
+    leader's whole log, and have applied all committed entries. If these nodes are a majority, the whole log is
+    committed. A follower that is passed without its leader only finishes processing the entries that it has already
+    received.
 
     The function does not wait for work that a timer will start later: an election, a periodic snapshot, the expiry of a
     lock, or the next attempt after a failed snapshot. Nor does it wait for reads, for calls that have not reached the

@@ -1,4 +1,5 @@
-"""Check that a history is linearizable: that each call seems to take effect at one moment between its start and end.
+"""Check that a recorded history of calls is linearizable. This means that each call seems to take effect at one moment
+between its start and end.
 
     recorder = Recorder()
     ...                                              # in many threads:
@@ -7,9 +8,10 @@
     assert_linearizable(recorder.history(), KeyValue())
 
 Method: the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the cache of Lowe ("Testing
-for linearizability", 2017). The search orders the calls one by one and tries no pair of (calls ordered so far, state)
-twice. Keys that don't depend on each other are checked separately (locality: Herlihy and Wing, 1990).
-geraft.testing.models has models: sequential specifications, which compute the answer of a call without concurrency.
+for linearizability", 2017). The search builds an order of the calls, one call at a time. The cache lets it skip an
+ordering if the same calls have already led to the same state. Keys that don't depend on each other are checked
+separately (locality: Herlihy and Wing, 1990). geraft.testing.models has ready-made models. A model computes the answer
+that each call would get if the calls ran one at a time.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ _native_lock = monkey.get_original("_thread", "allocate_lock")
 
 
 class Model(Protocol):
-    """Sequential specification of the system under test. States must be hashable and are never changed in place."""
+    """Describes how the system under test behaves when calls run one at a time. States must be hashable and are never
+    changed in place."""
 
     def initial(self, key: Hashable) -> Hashable:
         """The state before the first operation on key."""
@@ -42,7 +45,7 @@ class Model(Protocol):
     def key_of(self, input: Any) -> Hashable:
         """Return the key that the operation uses. Operations on different keys must be independent of each other.
 
-        Return None for every operation if they can't be separated by key.
+        If the operations can't be divided into independent groups by key, always return None.
         """
 
     def is_read(self, input: Any) -> bool:
@@ -83,11 +86,12 @@ class Verdict(Enum):
 class Report:
     """Result of check(), with a short counterexample if the history is not linearizable.
 
-    part: the operations of the counterexample, in the order of their calls. All of them use `key`, and no order of them
-    explains their answers. Other operations that began before `failing` returned are left out only if adding any one of
-    them would not explain the answers either.
+    part: the operations of the counterexample, in the order of their calls. All of them use `key`, and there is no
+    order in which they would give the recorded answers. The counterexample may omit some operations that began before
+    `failing` returned. Adding any one of those back would not make the answers valid.
     failing: the operation of `part` after which no valid order was left.
-    configurations: the number of search states that were tried. Each is a set of ordered operations with a model state.
+    configurations: the number of search states that were tried. A search state consists of the operations that are
+    already put in order, and the model's state after them.
     """
 
     verdict: Verdict
@@ -116,26 +120,28 @@ class Report:
 CONFIGURATIONS_MAX = 2_000_000
 """Maximum number of search states in memory for one key, at about 200 bytes each.
 
-If the search needs more, the verdict is "unknown".
+If the search needs more states than this limit allows, the verdict is "unknown".
 """
 SHRINK_SECONDS = 10.0
-"""Time limit for reducing an illegal history to a counterexample, in addition to the time limit of the check."""
+"""Time limit for finding a short counterexample in a history that is not linearizable. This time is added to the time
+limit of the check."""
 SHRINK_CONFIGURATIONS_MAX = 20_000
-"""Maximum number of search states for checking whether one operation can be omitted from the counterexample.
-
-If the check needs more, the operation stays.
+"""A limit for shortening a counterexample. For each operation, a search checks whether the operation can be omitted. If
+that search needs more than this number of states, the operation stays in the counterexample.
 """
 
 CHAIN_STATES_MAX = 2_000
-"""Maximum number of model states to visit in the search for a chain of operations that explains an answer."""
+"""A limit for the search for a sequence of operations that would produce a recorded answer. The search visits at most
+this number of model states."""
 
 
 def check(history: Iterable[Operation], model: Model, *, time_limit_seconds: float = 60.0) -> Report:
     """Check whether the history is linearizable with respect to the model, and return a report.
 
-    A history is linearizable if each operation can be placed at a moment between its call and its return so that the
-    resulting order explains all answers. Two operations count as concurrent if one returns at the very moment at which
-    the other is called. Blocks for at most about time_limit_seconds, plus SHRINK_SECONDS if the history is illegal.
+    A history is linearizable if its operations, run one at a time in some order, would give all the recorded answers.
+    In that order, each operation must take effect between its call and its return. Two operations count as concurrent
+    if one returns at the very moment at which the other is called. Blocks for at most about time_limit_seconds, plus
+    SHRINK_SECONDS if the history is not linearizable.
     """
     started = time.monotonic()
     deadline = started + time_limit_seconds
@@ -461,7 +467,8 @@ def _not_answered(operation: Operation) -> Operation:
 
 
 def picture(operations: Sequence[Operation], failing: Operation | None = None) -> str:
-    """Draw each operation as a bar from its call to its return; an open bar has an unknown outcome.
+    """Draw each operation as a bar from its call to its return; a bar with an open end is an operation whose outcome is
+    unknown.
 
     The horizontal axis is the order of calls and returns, not time.
     """
@@ -498,7 +505,7 @@ class OpenCall:
 class Recorder:
     """Record the calls of many threads or greenlets, with times of the machine's monotonic clock in nanoseconds.
 
-    The processes of a machine share that clock, so their histories can be merged.
+    The processes of a machine share its monotonic clock, so the histories that they record can be merged.
     """
 
     def __init__(self) -> None:

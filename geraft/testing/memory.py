@@ -37,7 +37,8 @@ class MemoryCluster(Generic[Object]):
     of a command. Time advances only through pass_time() and run_by().
 
     make: the class of the object, or a function that creates the object.
-    feature_level: the cluster's feature level. The default is the newest, as in a cluster created by this release.
+    feature_level: the version of the rules by which the cluster applies commands. The default is the newest, as in a
+    cluster created by this release.
 
     Set the attribute `unreachable` to an error, such as NoLeader("cut off"), to make every call raise that error.
     """
@@ -116,14 +117,16 @@ class MemoryCluster(Generic[Object]):
         return self.index
 
     def session(self) -> Self:
-        """Return the cluster itself. No call gets lost here, so each write is applied once even without a session."""
+        """Return the cluster itself. A real cluster needs a client session to detect retried writes. A MemoryCluster
+        loses no calls, so each write is applied once anyway."""
         return self
 
     def close(self) -> None:
         """Do nothing. The method exists because session() returns this object, and callers close their sessions."""
 
     def status(self) -> NodeStatus:
-        """Return the status of a single node, which has no leader while the cluster is unreachable."""
+        """Return a status as if the cluster had a single node. While `unreachable` is set, the status shows no
+        leader."""
         leads = self.unreachable is None
         return NodeStatus(
             id="n1",

@@ -29,7 +29,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Register:
-    """One value that is read and written."""
+    """Model of a register: a single value that is read and written."""
 
     initial_value: Hashable = None
 
@@ -145,7 +145,7 @@ class Add:
 
 @dataclass(frozen=True, slots=True)
 class Counter:
-    """A number that Add changes and Read returns."""
+    """Model of a counter. The operation `Add` changes its value, and the operation `Read` returns the value."""
 
     initial_value: int = 0
 
@@ -208,8 +208,8 @@ class Lock:
 class Hold:
     """Try to acquire a fenced lock without waiting. The answer is whether the owner got the lock.
 
-    token: the owner's fencing token, which the caller sets on the recorded call once it is known. A later holder must
-    get a higher token.
+    token: the number that the owner got with the lock (its fencing token). Set this field of the recorded call as soon
+    as you know the number. A later holder must get a higher token.
     """
 
     lock: str
@@ -219,7 +219,8 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class FencedLock:
-    """Named locks with rising fencing tokens. The state is the owner ("" for none) and the highest token so far."""
+    """Named locks that give each new holder a higher number, its fencing token. The state is the owner ("" for none)
+    and the highest token so far."""
 
     def initial(self, key: Hashable) -> tuple[str, Any]:
         return "", None
@@ -281,7 +282,7 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class Spend:
-    """Spend an amount of a rate limit if enough is left. The answer is whether the amount was spent."""
+    """Use up part of a rate limiter's allowance, if enough is left. The answer is whether the amount was spent."""
 
     amount: int = 1
 

@@ -1,4 +1,5 @@
-"""Calls of a replicated object as bytes, for replays and simulations: recorded, read from text, or generated."""
+"""Encode method calls of a replicated object as bytes, for replays and simulations. You can record the calls, read them
+from text, or generate them."""
 
 from __future__ import annotations
 
@@ -58,7 +59,8 @@ class _Recorder:
 
 
 def record(factory: Callable[[], Object], story: Callable[[Object], object]) -> Calls:
-    """Run the function `story` with an object that behaves as in a cluster, and return the calls that it made.
+    """Call your function `story` with a replicated object that behaves as in a cluster. Return the method calls that
+    `story` made on the object.
 
         def story(bank: Bank) -> None:
             bank.deposit("ann", 500)
@@ -78,7 +80,7 @@ def record(factory: Callable[[], Object], story: Callable[[Object], object]) -> 
 def read_calls(factory: Callable[[], Any], lines: Iterable[str]) -> Calls:
     """Read calls written as in Python, one on each line: deposit("ann", 500). The arguments are literals.
 
-    Raises ConfigError for a line that is not such a call.
+    Raises ConfigError for a line that is not a method call with literal arguments.
     """
 
     def story(target: Any) -> None:
@@ -124,8 +126,8 @@ def _call(method: Callable[..., object], *args: Any, **kwargs: Any) -> None:
 def make_up(factory: Callable[[], Any]) -> Calls:
     """Generate calls of every command and query, with arguments that match their annotations.
 
-    The result is the same each time. Raises ConfigError, which names the method and the cause, if an annotation is too
-    vague.
+    The same calls are generated each time. Raises ConfigError if a type annotation is too vague to generate an argument
+    from it. The message names the method and the cause.
     """
 
     def story(target: Any) -> None:

@@ -14,8 +14,9 @@ either all or nothing of the call in progress.
 
 Synced data is always on the disk. A file's unsynced changes are the writes since its last sync. A directory's unsynced
 changes are the names created, changed or removed since its last sync. For each file and directory, the disk holds none
-of these changes, all of them, or a random part in any order. Single writes may be torn at sector boundaries and within
-a sector. `PowerLoss` can also record code that is not a log store, and `Recording.disks` returns the disks.
+of these changes, all of them, or a random part in any order. Single writes may reach the disk only in part, cut at a
+sector boundary or within a sector. `PowerLoss` can also record code that is not a log store, and `Recording.disks`
+returns the disks.
 """
 
 from __future__ import annotations
@@ -80,7 +81,8 @@ class Truncate:
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """An atomic change of directory entries. Each changed name has its new inode, or None if it was removed.
+    """An atomic change of directory entries. `names` pairs each changed file name with its new inode, or with None if
+    the name was removed.
 
     made_directory: whether the change creates a directory.
     """
@@ -92,7 +94,7 @@ class Rename:
 
 @dataclass(frozen=True, slots=True)
 class Sync:
-    """A sync of a file, or of the names of a directory."""
+    """A recorded sync to disk, either of a file or of a directory's list of file names."""
 
     inode: int
 
@@ -110,7 +112,8 @@ class File:
 
 @dataclass(slots=True)
 class Directory:
-    """A recorded directory. durable: its names at the last sync. pending: the later changes, which may be lost."""
+    """A recorded directory. durable: the file names in the directory at its last sync. pending: the later changes,
+    which may be lost."""
 
     durable: dict[str, int] = field(default_factory=dict)
     pending: list[Rename] = field(default_factory=list)
@@ -165,9 +168,9 @@ class Recording:
     def disks(self, rng: random.Random, *, random_disks: int = 3) -> Iterator[Disk]:
         """Yield the disk contents that a power failure could leave before the first change and after each change.
 
-        At each such point, one disk has none of the unsynced data, one has all of it, and `random_disks` more have
-        random parts of it. A call of PowerLoss.mark() directly after a change counts as made before the failure at that
-        point.
+        Each simulated power failure yields several disks. One has none of the unsynced data, one has all of it, and
+        `random_disks` further disks have random parts of it. If PowerLoss.mark() was called directly after a change,
+        the power fails after both the change and that call.
         """
         inodes = _copy(self.before)
         for point in range(len(self.changes) + 1):
@@ -330,7 +333,7 @@ class PowerLoss:
         return Recording(before=self._before, changes=tuple(self._changes), marks=tuple(self._marks))
 
     def mark(self) -> None:
-        """Record that all changes so far were acknowledged."""
+        """Record that the code under test has reported all its file changes so far as saved."""
         self._marks.append(len(self._changes))
 
     def __enter__(self) -> Self:
@@ -606,7 +609,8 @@ def assert_survives_power_loss(
     second_losses: float = 0.02,
     kills: float = 0.1,
 ) -> PowerLossCounts:
-    """Run the calls on a log store, and check the log store on every disk content that a power failure could have left.
+    """Run the calls on a log store. Then check that the log store recovers from every state in which a power failure
+    could have left its files.
 
     make_storage: a function that returns an unopened log store, which keeps its data in the given directory.
     directory: an empty directory for the run and the simulated disks.
@@ -724,7 +728,8 @@ class _Check:
 
 
 def with_sync(control: Any, sync: Callable[[int], object]) -> Any:
-    """Return a replacement for fcntl.fcntl (`control`) that calls `sync` for F_FULLFSYNC, the sync command of macOS."""
+    """Return a wrapper around `control`, which is the original fcntl.fcntl. The wrapper calls `sync` when it gets
+    F_FULLFSYNC, the sync command of macOS."""
 
     def call(descriptor: int, command: int, *argument: Any) -> Any:
         return sync(descriptor) if command == FULL_SYNC else control(descriptor, command, *argument)

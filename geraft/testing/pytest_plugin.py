@@ -156,11 +156,12 @@ def raft_cluster(request: pytest.FixtureRequest, tmp_path: Any) -> Iterator[Clus
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     """Return a function that simulates a cluster with your app on virtual time, once for each of its `seeds`.
 
-    Call it as simulated_cluster(app_factory, commands). It returns how often each rare situation occurred, and raises
-    SimulationFailed if a check fails. One check is that equal states have equal state hashes.
+    Call it as simulated_cluster(app_factory, commands). It returns counts of notable events, such as writes with an
+    unknown outcome. It raises SimulationFailed if a check fails. For example, nodes that hold equal data must compute
+    equal hashes of that data.
 
-    app_factory: creates a SimpleRaftApp, a DiskRaftApp or a replicated object. Without an app, geraft's own registers
-    are simulated.
+    app_factory: creates a SimpleRaftApp, a DiskRaftApp or a replicated object. Without an app, the simulation uses a
+    built-in state machine that reads and writes single values.
     commands: a sequence from which simulated callers choose, or a function that makes a command from a random.Random.
     For a replicated object, pass record(Bank, story).commands.
     """

@@ -126,25 +126,29 @@ class Simulation(World):
 
     nodes: the number of nodes.
     seconds: the length of the period with faults.
-    quiescent: whether the nodes belong to one group among many, and quiesce when idle.
+    quiescent: whether the nodes stop their heartbeats when idle, as they do when many clusters (groups) share the same
+    processes.
     resting: the earlier name of `quiescent`.
-    followers_read: whether followers answer linearizable reads themselves and get commit notices, as real nodes do. Off
-    by default, so that older seeds replay unchanged.
+    followers_read: whether followers answer linearizable reads themselves and are notified of commits by the leader, as
+    real nodes are. Off by default, so that a random seed produces the same run as before this option existed.
     own_disks: whether the apps keep their state on disks of their own, as a DiskRaftApp does.
-    state_checks: whether the nodes compare their states, as real nodes do. Off by default, because state checks would
-    add entries to the logs of older seeds.
-    clock_jumps: whether wall clocks leap by hours or years for some seconds.
+    state_checks: whether the nodes compare their states, as real nodes do. Off by default, because the comparisons add
+    log entries, which would change the run that a known random seed produces.
+    clock_jumps: whether wall clocks sometimes jump by hours or years, and stay wrong for some seconds.
     faults: the kinds of faults that occur, and their frequency. By default the seed decides.
     app_factory: creates your state machine on each node at each start: a SimpleRaftApp, a ReplicatedObject, or a
     DiskRaftApp in an empty directory. The state machine must produce the same replies and states on all nodes, across
     restarts and snapshots.
-    commands: the commands for your state machine, of which each write carries one. It may also be a function that makes
-    a command from a random.Random. geraft.testing.objects.record creates commands from method calls.
-    trace: a function that is called with each line of the trace. Equal arguments give equal lines, in every process.
+    commands: the commands for your state machine. Each simulated write uses one of them. You may also pass a function
+    that makes a command from a random.Random. geraft.testing.objects.record creates commands from method calls.
+    trace: a function that is called with each line of the trace. Simulations with equal arguments produce the same
+    trace, in every process.
 
-    With every third seed (2, 5, 8 and so on) the nodes take read leases, unless they may quiesce.
+    With every third random seed (2, 5, 8 and so on), the nodes use read leases, which let them answer reads without
+    asking the leader. This does not apply if `quiescent` is set.
 
-    The attribute `counters` holds how often each rare situation occurred, and `now` holds the simulated seconds so far.
+    The attribute `counters` counts notable events, such as writes with an unknown outcome. The attribute `now` holds
+    the simulated seconds so far.
     """
 
     servers: dict[str, SimulatedServer]

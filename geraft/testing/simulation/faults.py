@@ -12,14 +12,15 @@ class Faults:
 
     per_second: the average number of faults per second, 0 for none.
     app_errors: the app raises an exception, and gets the same command again.
-    snapshots: a caller requests a snapshot, which the app creates by a fold.
+    snapshots: a caller requests a snapshot, which the app creates by applying logged commands to the previous snapshot.
     tunings: the election timeout changes on single nodes.
     members: nodes join and leave. Two spare nodes with empty log stores stand by. In the end all nodes are
     members.
-    storms: planned sequences of faults cause situations that single faults cause too rarely. For example, each new
-    leader crashes, a node is cut off again and again, or messages are held back and delivered out of order.
-    clock_drift: the fraction by which a clock may run faster or slower than true time. If two clocks may differ by more
-    than Settings.clock_drift_max allows, `lease` reads are not required to be fresh.
+    storms: faults occur in planned sequences, to provoke situations that single faults rarely produce. For example,
+    each new leader crashes, a node is cut off again and again, or messages are held back and delivered out of order.
+    clock_drift: the fraction by which a clock may run faster or slower than true time. Reads with the consistency
+    `lease` rely on clocks. So the simulation accepts outdated results from them if two clocks may differ by more than
+    Settings.clock_drift_max allows.
     """
 
     per_second: float = 1.2
@@ -42,7 +43,7 @@ class Faults:
     def drawn(rng: random.Random) -> Faults:
         """Choose the kinds of faults and their frequency at random.
 
-        The mixture varies because one mixture of faults can hide a bug that another reveals.
+        The faults are chosen at random because one mixture of faults can hide a bug that another reveals.
         """
 
         def some() -> bool:
