@@ -158,7 +158,7 @@ class Checks:
         ):
             directory.is_image = False  # it has caught up with all that its store has ever promised
 
-    # An only voter asks before it acknowledges ------------------------------------------------------------------------
+    # A sole voter looks for a second cluster before it acknowledges writes --------------------------------------------
 
     def asks(self, node: Node, others: Sequence[Node]) -> None:
         """Record which servers answer the node's question about their clusters."""

@@ -29,7 +29,7 @@ class Mutation(NamedTuple):
 
 
 MUTATIONS = (
-    # A cluster is born once.
+    # A cluster is created only once.
     Mutation(
         "births are not compared",
         "core/admission.py",
@@ -54,7 +54,7 @@ MUTATIONS = (
         "has the state of another",
         241,
     ),
-    # A member is a name and a store.
+    # A member is identified by its name and its log store.
     Mutation(
         "a replaced store is not recognised",
         "core/standing.py",
@@ -103,7 +103,7 @@ MUTATIONS = (
         "no leader is known",
         38,
     ),
-    # Ready is confirmed.
+    # A node reports that it is ready only after the leader has confirmed it.
     Mutation(
         "a node is ready without its vote",
         "runtime/reports/readiness.py",
@@ -112,7 +112,7 @@ MUTATIONS = (
         "loses the majority",
         0,
     ),
-    # An only voter asks before it acknowledges.
+    # A sole voter looks for a second cluster before it acknowledges writes.
     Mutation(
         "an only voter ignores a rival that contacts it",
         "core/admission.py",
