@@ -70,11 +70,14 @@ class RaftApp(ABC):
     """
 
     reads_in_callers: bool = True
-    """Whether process_read may run in the caller's thread or greenlet, if the read needs no other node.
+    """Whether the node may run process_read directly in the thread or greenlet that calls RaftNode.read().
 
-    With reads_in_callers, process_read may run in the thread that calls RaftNode.read(). It may also run in the thread
-    that receives a read directly from another process that shares the node. Such reads are many times faster, but their
-    timeout can't interrupt process_read. Set reads_in_callers to False if process_read is slow or may hang.
+    This shortcut applies to reads that the node can answer without contacting another node. It is many times faster
+    than passing the read to one of the node's read threads. If the caller is another process that has opened the same
+    data directory, process_read may likewise run in the thread that receives the request.
+
+    A timeout can't end a read that runs directly in the caller's thread. So set reads_in_callers to False if
+    process_read is slow or may hang.
     """
 
     snapshots_directory: str = ""

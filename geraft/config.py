@@ -96,17 +96,17 @@ class Config:
     heartbeat_interval_seconds: float = _tunable(0.1, cluster=True)
     """Interval at which a leader sends heartbeats to each follower.
 
-    While there is nothing to replicate, the leader doubles the heartbeat interval, up to a quarter of the election
-    timeout. On a slow network, raise heartbeat_interval_seconds to at most a quarter of the election timeout.
+    While there is nothing to replicate, the leader uses twice the heartbeat interval, but at most a quarter of the
+    election timeout. On a slow network, raise heartbeat_interval_seconds to at most a quarter of the election timeout.
     """
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
     """Minimum time after the last message of its leader before a follower starts an election. Read leases and exclusive
     leases depend on it.
 
     With an election timeout below 1 s, a busy Python interpreter may cause needless elections. A leader steps down if
-    it has not reached a majority for the election timeout plus acceptable_pause_seconds. A follower can grant the
-    leader a period in which the follower votes for no other node (a read lease or an exclusive lease). That period is
-    the election timeout or ten heartbeat intervals, whichever is shorter. When the leader's process ends, the followers
+    it has not reached a majority for the election timeout plus acceptable_pause_seconds. For "lease" reads or an
+    exclusive lease, the leader can ask a follower to vote for no other node during a period. That period is the
+    election timeout or ten heartbeat intervals, whichever is shorter. When the leader's process ends, the followers
     hold an election at once. They do not do so if that process has ended three times within ten election timeouts.
     """
     phi_threshold: float = _tunable(8.0)

@@ -326,8 +326,8 @@ class StorageForeign(StorageError):
 
 
 class StoreOutdated(StorageForeign):
-    """The cluster permanently refuses this node's stored data. Either the node was replaced, or its files are an older
-    disk image or a copy.
+    """The cluster permanently refuses this node's stored data. Either the node's log store was replaced by another, or
+    the files are an older disk image or a copy.
 
     reason: the first part of the message, without the advice.
     can_rejoin: whether the node will join the cluster again by itself once its old files are moved away. For that, the

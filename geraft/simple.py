@@ -52,7 +52,8 @@ class SimpleRaftApp(ABC):
     apply."""
 
     reads_in_callers: bool = True
-    """See RaftApp.reads_in_callers."""
+    """Whether process_read may run directly in the caller's thread, where a timeout can't interrupt it. Set this
+    attribute to False if process_read is slow or may hang. See RaftApp.reads_in_callers."""
 
     state_hash_version: int = 1
     """See RaftApp.state_hash_version."""

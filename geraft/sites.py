@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 LONE_ADDRESS = "127.0.0.1:7001"
 """Default address of the node of a site that names no members. Another port is chosen if this one is in use."""
 OWN_WRITES = "own_writes"
-"""A value of the setting CONSISTENCY. The local node answers a visitor's reads, but first waits until it has applied
-that visitor's writes."""
+"""A value of the setting CONSISTENCY. The local node answers a visitor's reads of the replicated object, but first
+waits until it has applied that visitor's writes."""
 PER_REQUEST: Final = "request"
 """A value of the setting CONSISTENCY. In each web request, only the first query to a database checks with the leader
 that the local copy is current."""

@@ -126,8 +126,8 @@ def answer_to(error: BaseException) -> Answer | None:
     writes of the same request to structures or objects are not undone.
     - 504: the operation may have happened.
     - 409: the application refused the operation, and the response contains the application's message. This status is
-    also used if the operation conflicted with other writers, or if the request failed after it had committed a
-    transaction of geraft.db.
+    also used if the operation conflicted with other writers, and in place of 503 if the request may already have
+    committed a transaction of geraft.db.
 
     Examples of bugs are an argument of the wrong type, or a command that raised KeyError. Leave them to the framework,
     which logs a traceback and answers with status 500.

@@ -86,8 +86,8 @@ class Consistency(IntEnum):
     """Like STALE, but waits until the node has applied the entry at min_index. A STALE read with a min_index becomes
     REACHED."""
     LEADER = 4
-    """Like LINEARIZABLE, but only the leader answers. Such a read never delays an election, because it requests no read
-    lease or exclusive lease (periods in which the followers vote for no other node). geraft uses this level for its own
+    """Like LINEARIZABLE, but only the leader answers. Such a read never delays an election, because it does not ask the
+    followers to withhold their votes from other nodes, as a LEASE read may do. geraft uses this level for its own
     reads."""
 
 

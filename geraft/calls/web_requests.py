@@ -44,19 +44,27 @@ def is_in_request() -> bool:
 
 
 def begin_request(description: str = "") -> None:
-    """Mark the beginning of a web request in this thread, greenlet or task. The plugins for Django and Flask do that
-    themselves.
+    """Mark the beginning of a web request in this thread, greenlet or task. The plugins for Django and Flask call this
+    function for you. With another framework, call it before each view, and call end_request() afterwards.
 
-    Until end_request(), connections with the consistency "request" ask the cluster for the newest version only once.
-    Other connections are not affected.
+    Marking a web request has three effects:
 
-    description: the method and the path, such as "POST /orders/", for the warning about a slow transaction.
+    - With the consistency "request", only the first read of each database checks that the local copy is current.
+    - geraft.web.answer_to detects whether a failed request may have committed a transaction, and is unsafe to retry.
+    - Calls fail quickly if this machine's node has already had no leader for longer than their timeout.
+
+    description: the HTTP method and the path, such as "POST /orders/". Warnings about slow transactions show this text.
     """
     _request.set(WebRequest(description))
 
 
 def end_request() -> None:
-    """Mark the end of the web request. Afterwards each read asks the cluster for the newest version again."""
+    """Mark the end of the web request that begin_request() began. Does nothing outside a web request.
+
+    Call this function after you have handled the request's errors, because geraft.web.answer_to needs the record of the
+    request's commits. Outside a web request, the consistency "request" behaves like "linearizable": each read checks
+    that the local copy of the database is current.
+    """
     present_request().has_ended = True
 
 

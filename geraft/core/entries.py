@@ -150,8 +150,8 @@ class Ballot(NamedTuple):
     A node saves its term and vote on disk before it sends any reply that depends on them.
 
     silent_seconds: how long the node must neither vote nor start an election after a restart, even if its settings have
-    changed. Before the restart, the node may have guaranteed a leader a period without a new election (a read lease or
-    exclusive lease). The wait is at least as long as any such period.
+    changed. Before the restart, the node may have guaranteed a leader a period without a new election (for "lease"
+    reads or an exclusive lease). The wait is at least as long as any such period.
     """
 
     term: int

@@ -45,8 +45,8 @@ def migration_lock(connection: Any, timeout: float = 3600.0) -> Iterator[None]:
     connection: a connection of geraft.db or SQLAlchemy that has no open write transaction. For a connection to any
     other database, the block does nothing.
     timeout: how many seconds to wait for the migrations of other processes. After that time, the call raises Locked.
-    Before it asks for the lock, the call waits for a majority of the members, for at most five minutes. It raises
-    Unavailable if no majority answers.
+    Before it asks for the lock, the call waits for a majority of the members, for five minutes or `timeout` seconds,
+    whichever is shorter. It raises Unavailable if no majority answers.
 
     This process may lose the lock to another process, for example during a long pause. From then until the `with` block
     ends, each of its commits to the database raises TransactionAborted. A thread may nest migration_lock() blocks.

@@ -303,7 +303,7 @@ class RaftNode(NodeMethods):
         node is the leader.
 
         Call this method before work that only the leader may do. The signals leader_confirmed and leader_lost mark when
-        to begin and end such work. A signal may be out of date if the process was suspended, but the result of this
+        to begin and end such work. A signal may arrive too late if the process was suspended, but the result of this
         method is correct even then. The method sends no messages, and reads a clock that continues while the machine
         sleeps. The result is reliable as long as the speeds of the nodes' clocks differ by at most
         Config.clock_drift_max.

@@ -66,9 +66,9 @@ class CommandCall(Generic[P, R_co]):
         Pending calls are sent in batches, in the order in which they were made. This method blocks only if very many
         calls are pending. The time limit of a call begins when it is sent.
 
-        geraft waits for all pending calls at the end of a `with` block, in the node's stop(), in the client's close(),
-        and when the process exits. It waits only as long as the cluster keeps answering. If a call fails and you never
-        fetch its error with get(), the error is logged.
+        geraft waits for all pending calls at the end of the object's `with` block, in the node's stop(), in the
+        client's close(), and when the process exits. It waits only as long as the cluster keeps answering. If a call
+        fails and you never fetch its error with get(), the error is logged.
         """
 
 

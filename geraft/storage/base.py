@@ -84,9 +84,10 @@ class StoredState:
 
     @property
     def took_no_part(self) -> bool:
-        """Whether the node has done nothing but bootstrap, so that no other node depends on this state.
+        """Whether the node has never voted or answered a leader, so that no other node depends on its stored data.
 
-        The stored ballot shows this, because a node stores a ballot before it votes or answers a leader.
+        The value is True if the log store holds no term above 0, no vote, no snapshot, and no log entry except the
+        initial member list. This check is enough, because a node stores its term before it votes or answers a leader.
         """
         only_founded = self.last_entry.index == len(self.configurations) <= 1
         return only_founded and self.ballot == Ballot(0) and not self.snapshots

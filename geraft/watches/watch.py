@@ -23,10 +23,13 @@ class KeyChange(NamedTuple, Generic[K, V]):
 
 
 class FellBehind:
-    """The item that a watch yields if it has missed changes that the nodes no longer keep.
+    """The item that a watch yields in place of changes that it has missed.
 
-    Read all keys again, and then continue to iterate. Only watches that start with `after` yield this item. Other
-    watches keep a copy of the items, and find the missed changes by comparing with it.
+    Nodes keep only a limited record of recent changes. If a watch needs older changes, it can't report which keys have
+    changed. When you get a FellBehind, read the current values of all watched keys, and then continue to iterate.
+
+    A watch yields FellBehind only if you created it with the argument `after`. Without `after`, a watch keeps its own
+    copy of the keys and values. It finds missed changes by comparing that copy with the current data.
     """
 
     def __repr__(self) -> str:

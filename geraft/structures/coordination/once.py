@@ -365,7 +365,8 @@ class Once(StructureHandle[OnceCommands]):
                 if slot is not None:
                     make_report()
 
-        The first process that calls at() for a given `moment` is chosen to run the job.
+        The cluster chooses the process whose request for `moment` arrives first. Each process waits for a short random
+        time before it asks.
 
         apart_seconds: the minimum time between the `moment` of the previous run and this `moment`. Use it if the
         scheduler's times differ slightly between processes.
@@ -373,8 +374,9 @@ class Once(StructureHandle[OnceCommands]):
         reached, no process runs the job for this `moment`.
 
         Blocks until `moment` has come and the cluster has answered. If that takes longer than timeout_seconds, the call
-        raises the same errors as any write, such as NoLeader or `Refused`. If your `with` block raises, the cluster
-        records the run as not finished, and lists its time in slots().unfinished.
+        raises the same errors as any write, such as NoLeader. It raises Refused if `moment` is then still in the future
+        by the cluster's clock. If your `with` block raises, the cluster records the run as not finished, and lists its
+        time in slots().unfinished.
         """
         deadline = monotonic() + timeout_seconds
         slot = moment.timestamp()

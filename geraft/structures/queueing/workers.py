@@ -135,8 +135,8 @@ class Worker(Generic[T]):
         function.
 
         The result is True for Ctrl-C, for GreenletExit, and for an exception such as SystemExit that comes from a
-        signal handler. It is False for every exception that carry_out raises itself, SystemExit and KeyboardInterrupt
-        included.
+        signal handler. It is False for other exceptions that carry_out raises itself, SystemExit included. In the main
+        thread, every KeyboardInterrupt counts as Ctrl-C while Python's default SIGINT handler is installed.
         """
         return ends_process(error)
 
