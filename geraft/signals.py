@@ -13,9 +13,9 @@ the node nor other receivers. blinker holds receivers weakly, so keep a referenc
 delivered to any receiver, the node queues the newest 10,000. docs/signals.md has details.
 
 `connect(report, sender=node)` receives the signals of one node only. If `store` is an object from geraft.open, you can
-pass `sender=store.node`, which is an OpenedNode. The receiver then gets that OpenedNode as the sender, whichever
-process runs the node. In a process that uses the node of another process, the sender is always the OpenedNode. In such
-a process, a receiver that blocks delays the other receivers.
+pass `sender=store.node`, which is an OpenedNode. The receiver then gets `store.node` as its first argument. This also
+works if the node runs in another process. In that case, the sender is always the OpenedNode, and a receiver that blocks
+delays the other receivers.
 
 A leader that has sent the signal leader_lost may regain contact with a majority. It then sends leader_confirmed again.
 

@@ -87,7 +87,7 @@ class Consistency(IntEnum):
     REACHED."""
     LEADER = 4
     """Like LINEARIZABLE, but only the leader answers. Such a read never delays an election, because it does not ask the
-    followers to withhold their votes from other nodes, as a LEASE read may do. geraft uses this level for its own
+    followers to withhold their votes from other nodes, as a `LEASE` read may do. geraft uses this level for its own
     reads."""
 
 
