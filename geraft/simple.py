@@ -48,10 +48,12 @@ log = Logger(__name__)
 
 
 class SimpleRaftApp(ABC):
-    """State machine whose whole state fits into bytes. The rules of RaftApp for threads and determinism apply."""
+    """State machine that saves its whole state as one `bytes` value. The rules of RaftApp for threads and determinism
+    apply."""
 
     reads_in_callers: bool = True
-    """See RaftApp.reads_in_callers."""
+    """Whether process_read may run directly in the caller's thread, where a timeout can't interrupt it. Set this
+    attribute to False if process_read is slow or may hang. See RaftApp.reads_in_callers."""
 
     state_hash_version: int = 1
     """See RaftApp.state_hash_version."""
@@ -78,7 +80,8 @@ class SimpleRaftApp(ABC):
         with later writes. The function returns the snapshot as a whole or in pieces. Producing one piece should not
         hold the interpreter lock for long.
 
-        The default makes the whole snapshot at once while writes wait. Override it if your state is large.
+        The default implementation makes the whole snapshot at once while writes wait. Override this method if your
+        state is large.
         """
         snapshot = self.snapshot()
         return lambda: snapshot
@@ -88,11 +91,13 @@ class SimpleRaftApp(ABC):
         """Replace the state with that of the snapshot. With None, set the empty state."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
-        """Expire everything that is due at this log time; see RaftApp.time_passed. Does nothing by default."""
+        """Remove the data that has expired by the given time, which comes from the log; see RaftApp.time_passed. Does
+        nothing by default."""
         return None
 
     def feature_level_raised(self, level: int) -> None:
-        """Apply later entries by the rules of this level; see RaftApp.feature_level_raised. Does nothing by default."""
+        """Receive the cluster's feature level, which is the version of the rules for applying later entries; see
+        RaftApp.feature_level_raised. Does nothing by default."""
         return None
 
     def next_deadline(self) -> float | None:
@@ -107,8 +112,8 @@ class SimpleRaftApp(ABC):
         """Make a new snapshot from old_snapshot and the commands after it. Called in the background.
 
         By default the commands are replayed in a new instance of the class, created without arguments. Each command
-        gets entry index 0, and those that process_write refuses are skipped. Override it if your class needs arguments,
-        or if process_write uses the index.
+        gets entry index 0, and refused commands are skipped. Override this method if your class needs arguments, or if
+        process_write uses the index.
         """
         try:
             fresh = type(self)()
@@ -131,8 +136,9 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     - in counter.db-snapshots for a log with another name, such as counter.db;
     - in memory for a log in memory.
 
-    If the log is on disk, a repository that is not durable is ignored, because the log is compacted up to the
-    snapshots. The snapshots are then stored beside the log too, and the node logs the path that it uses.
+    A log on disk needs snapshots that survive a restart, because the node deletes the entries that a snapshot covers.
+    So with a log on disk, a repository that is not durable is ignored. The node stores the snapshots beside the log
+    instead, and reports their path in its log output.
 
     Raises ConfigError if the app is not a SimpleRaftApp or the repository not a SnapshotRepository.
     """

@@ -70,17 +70,25 @@ READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, Call
 
 
 class Consistency(IntEnum):
-    """Consistency of a read. The numbers are those of proto/geraft.proto, which has a flag for LEADER."""
+    """Consistency of a read (docs/consistency.md).
+
+    The values of this enum are the numbers that the network protocol uses (proto/geraft.proto). The exception is
+    LEADER, which the protocol sends as a separate flag.
+    """
 
     LINEARIZABLE = 0
+    """The read sees every write that was acknowledged before the read began."""
     LEASE = 1
+    """Like LINEARIZABLE, but relies on clocks, so that a node with a read lease answers without asking others."""
     STALE = 2
+    """The read sees the state of the asked node, which may lack the newest writes."""
     REACHED = 3
     """Like STALE, but waits until the node has applied the entry at min_index. A STALE read with a min_index becomes
     REACHED."""
     LEADER = 4
-    """Like LINEARIZABLE, but only the leader answers. For geraft's own reads, which must ask for no lease of any kind,
-    as leases prolong a failover."""
+    """Like LINEARIZABLE, but only the leader answers. Such a read never delays an election, because it does not ask the
+    followers to withhold their votes from other nodes, as a `LEASE` read may do. geraft uses this level for its own
+    reads."""
 
 
 LOCAL_CONSISTENCIES = frozenset({Consistency.STALE, Consistency.REACHED})

@@ -82,29 +82,32 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     # Writes
 
     def apply(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> bytes:
-        """Write: append the command to the log of the cluster. Blocks until it is applied, and returns the app's
-        reply.
+        """Append the command to the log of the cluster. Blocks until it is applied, and returns the app's reply.
 
-        A follower forwards the call once, to the leader that it knows. A caller in another process repeats a write that
-        certainly did not happen.
+        A follower forwards the call once, to the leader that it knows. A Client or an attached process also retries the
+        write, if the failed attempt certainly had no effect.
 
-        wait_for_leader: what to do if there is no leader, or the leader's app is stuck at an entry. If True, wait until
-        the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once, with the reason; an exactly-once
-        write that was already sent is still repeated.
+        wait_for_leader: what to do if there is no leader, or if the leader's state machine is stuck at an entry that it
+        can't apply. If True, wait until the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once,
+        with the reason. An exactly-once write that was already sent is retried in either case.
 
-        Raises NothingHappened errors (NoLeader, NotLeader, Unreachable, ProposalDropped, NodeStopped: retry freely),
-        CommandTooLarge, Refused with the message of the app, AnswerLost if the write was applied but its answer is not
-        available, and OutcomeUnknown if the write may have happened or may still happen. A Client with exactly_once
-        raises the errors of Session.apply.
+        The exception shows what became of the write:
+
+        - NoLeader, NotLeader, Unreachable, ProposalDropped or NodeStopped: nothing happened, so you can retry.
+        - CommandTooLarge or Refused: the command was rejected. `Refused` has the state machine's message.
+        - AnswerLost: the write was applied, but its answer is not available.
+        - OutcomeUnknown: the write may have happened, or may still happen.
+
+        A Client with exactly_once raises the errors of Session.apply.
         """
         reply: bytes = self._write(CallKind.APPLY, command, timeout_seconds, wait_for_leader)
         return reply
 
     def commit(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> int:
-        """Write like apply, but block only until the command is committed: a quorum has it, so it will be applied.
+        """Write like apply(), but block only until the command is committed: a majority has it, so it will be applied.
 
-        Returns the index of its entry. Raises the errors of apply. A Client with exactly_once blocks until the command
-        is applied.
+        Returns the index of the command's log entry. Raises the errors of apply(). A Client with exactly_once blocks
+        until the command is applied.
         """
         index: int = self._write(CallKind.COMMIT, command, timeout_seconds, wait_for_leader)
         return index
@@ -128,10 +131,11 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
         """Write many commands at once. A thousand commands take little longer than one.
 
-        Returns for each command the app's reply, or the exception that apply would have raised. The commands are not a
-        transaction. They are applied in this order, unless the leader changes meanwhile, some commands have to be
-        repeated, or a command exceeds 64 KiB. Blocks until all commands have an answer, at most for the timeout. Raises
-        NodeStopped if the node does not run, and CommandTooLarge and ConfigError before anything is written.
+        Returns for each command the app's reply, or the exception that apply() would have raised. The commands are not
+        a transaction. They are normally applied in the given order. The order may differ if the leader changes, if
+        commands have to be retried, or if a command exceeds 64 KiB. Blocks until all commands have an answer, at most
+        for the timeout. Raises NodeStopped if the node does not run. If the method raises CommandTooLarge or
+        ConfigError, nothing was written.
         """
         seconds, slot = self._seconds(timeout_seconds), self._slot()
         batches = split_into_batches(commands, slot.route.command_bytes_max)
@@ -159,27 +163,29 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         max_age_seconds: float | None = None,
         wait_for_leader: bool = True,
     ) -> bytes:
-        """Read: run the app's process_read and return its answer.
+        """Run the state machine's process_read, and return its answer.
 
-        consistency: one of three levels. "linearizable" (default) sees every write that was answered before the call; a
-        quorum confirms the leader (Raft dissertation 6.4). "lease" guarantees the same as long as clocks drift by less
-        than Config.clock_drift_max. A node that gets such reads takes a read lease, and then answers them without a
-        message to another member. "stale" reads the state that the asked node has applied.
+        consistency: one of three levels. "linearizable" (default) sees every write that was acknowledged before the
+        call, because a majority first confirms that the leader still leads (Raft dissertation 6.4). "lease" guarantees
+        the same as long as clocks drift by less than Config.clock_drift_max. A node that gets `lease` reads obtains a
+        read lease, which lets it answer them for a short time without asking another member. "stale" reads the state
+        that the asked node has applied.
 
         min_index: make a stale read that waits until the asked node has applied the entry with this index. Pass the
-        index that commit returned, and the read sees that write on any node.
+        index that commit() returned, and the read sees that write on any node.
 
-        max_age_seconds: make a stale read that sees every write that was answered at least max_age_seconds ago. This
-        costs one request to the leader per max_age_seconds.
+        max_age_seconds: make a stale read that sees every write that was acknowledged at least max_age_seconds ago.
+        This costs one request to the leader per max_age_seconds.
 
-        address: the server that answers a stale read.
-        read_from: the server to send the read to: "leader", or "any" for all members in turn. See Client.
-        wait_for_leader: if False, fail at once if there is no leader. See apply.
+        address: the node that answers a stale read.
+        read_from: the node to send the read to: "leader", or "any" for all members in turn. See Client.
+        wait_for_leader: if False, fail at once if there is no leader. See apply().
 
         In the process that runs the node, process_read may run in the calling thread, where the timeout does not
         interrupt it (see RaftApp.reads_in_callers).
 
-        Raises ReadTimeout, ReadFailed with the exception of process_read, and the NothingHappened errors of apply.
+        Raises ReadFailed if process_read raises an exception, and reports that exception in it. Can also raise
+        ReadTimeout, and the same NothingHappened errors as apply().
         """
         if not isinstance(request, bytes):
             raise ConfigError(f"a request must be bytes, not {type(request).__name__}")
@@ -225,18 +231,20 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         return self._slot().call(lambda route: route.read_everywhere(request, seconds))
 
     def read_index(self, timeout_seconds: float | None = None) -> int:
-        """Return an index that covers every write answered before this call (ReadIndex, Raft dissertation 6.4).
+        """Return a log index that covers every write acknowledged before this call (ReadIndex, Raft dissertation 6.4).
 
-        A read with this index as min_index sees all those writes, on any node. Has the cost and the errors of a
-        linearizable read.
+        If you pass the returned index to read() as min_index, that read sees all earlier writes, whichever node answers
+        it. read_index() costs as much as a read with the default consistency, "linearizable", and raises the same
+        errors.
         """
         seconds = self._seconds(timeout_seconds)
         seconds = wait_out_outage(self._slot(), seconds)
         return self._slot().call(lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, seconds))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None, *, address: str = "") -> int:
-        """Block until the asked node has applied the entry at index, as returned by commit; return its last applied
-        index.
+        """Block until the node has applied the log entry at `index`, and return the node's last applied index.
+
+        index: the result of commit().
 
         Raises NothingHappened errors, such as ReadTimeout.
         """
@@ -260,7 +268,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         timeout_seconds: float | None = None,
         acts: bool = False,
     ) -> Feed:
-        """Iterate endlessly over all committed and applied commands, in order: for item in node.feed("search").
+        """Iterate endlessly over all committed and applied commands, in order: `for item in node.feed("search")`.
 
         name: the name under which the cluster stores the consumer's position, so that the next consumer continues
         there. Without a name the feed begins with the next command and stores no position, which suits a cache in
@@ -277,12 +285,12 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
         acts: also yield the actions of admins, each as an AdminAct.
 
-        The feed continues when another process takes the node over, and when a Client has to ask another server. A
-        Client needs the role write. It asks the leader; with read_from="any" it asks another member as long as that
-        member answers.
+        The feed continues when another process takes the node over, and when a Client has to ask another node. A
+        Client needs the access role "write". By default a Client reads the feed from the leader. With read_from="any"
+        it reads from another member, and stays with that member as long as the member answers.
 
-        The log is kept for lagging consumers up to Config.feed_log_bytes_max. A consumer that lags by more gets a
-        Compacted item. See Feed and docs/feeds.md.
+        The nodes keep up to Config.feed_log_bytes_max of old log entries for consumers that lag behind. A consumer that
+        lags by more gets a Compacted item, which reports that entries are missing. See Feed and docs/feeds.md.
         """
         return Feed(
             self._feed_source(),
@@ -300,13 +308,13 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def drop_feed(
         self, name: str, *, shared: bool = False, store_id: str = "", timeout_seconds: float | None = None
     ) -> None:
-        """Delete the stored position of an unused feed, so that the log is no longer kept for it.
+        """Delete the stored position of an unused feed, so that the nodes stop keeping old log entries for that feed.
 
-        A feed that does not exist is no error. A consumer that still reads the feed gets FeedTaken. Raises
+        Dropping a feed that does not exist is not an error. A consumer that still reads the feed gets FeedTaken. Raises
         NothingHappened errors, and OutcomeUnknown.
 
         shared: True if the feed was opened with shared=True, so that it has one position for the whole cluster.
-        store_id: to drop the feed of another node, that node's store id as shown by status.
+        store_id: the id of another node's log store, as shown by status(). Pass it to drop that node's feed.
         """
         if shared and store_id:
             raise ConfigError("a shared feed belongs to no node: pass shared or store_id, not both")
@@ -315,8 +323,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         self.ask_feed(drop_request(name, store_id=store_id, of_node=of_node, timeout_seconds=seconds))
 
     def ask_feed(self, ask: FeedRequest, *, address: str = "") -> FeedPage:
-        """Return the next page of items for a Feed, from this process's route or from the server at the address. For
-        internal use."""
+        """Return the next batch of items for a Feed. With `address`, ask the node at that address. For internal use."""
         if address:
             return self._remote().ask_feed_at(address, ask)
         return self._slot().call(lambda route: route.ask_feed(ask))
@@ -327,7 +334,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """Return the status of the asked node, and its view of the peers.
 
         A node in this process returns its own status without sending messages. If a Client is given an address, the
-        server there may belong to another cluster; the status shows its cluster.
+        node there may belong to another cluster; the status shows its cluster.
         """
         seconds = self._seconds(timeout_seconds)
         if address:
@@ -335,10 +342,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         return self._slot().call(lambda route: route.status(seconds))
 
     def measurements(self, address: str = "", timeout_seconds: float | None = None) -> Measurements:
-        """Return the asked node's queue lengths, counters, and latencies of commits, applies, log writes and reads.
+        """Return the node's queue lengths, counters, and latencies of commits, applies, log writes and reads.
 
-        The node starts to measure latencies at the first call, so they cost nothing until then. Raises NodeStopped and
-        Unreachable.
+        The node starts to measure latencies when this method is first called, so there is no overhead until then.
+        Raises NodeStopped and Unreachable.
         """
         seconds = self._seconds(timeout_seconds)
         if address:
@@ -348,7 +355,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def cluster_info(self, timeout_seconds: float | None = None) -> ClusterInfo:
         """Return the leader and the members, as known to the node in this process.
 
-        A caller in another process asks the leader, or else the server with the latest term.
+        A Client or an attached process asks the leader. Without a leader, it uses the answer of the node with the
+        latest term.
         """
         seconds = self._seconds(timeout_seconds)
         return self._slot().call(lambda route: route.cluster_info(seconds))
@@ -371,11 +379,11 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """Transfer leadership to a voter, by default the one with the longest log (Raft dissertation 3.10).
 
         A follower forwards the call once, to the leader that it knows. Blocks until a new term begins, or the attempt
-        is aborted after an election timeout. New writes wait meanwhile. If lease_seconds() has reported an exclusive
-        lease on the leader, the transfer waits until that lease has expired.
+        is aborted after an election timeout. New writes wait meanwhile. If lease_seconds() on the leader has guaranteed
+        a period without another leader, the transfer waits until that period has ended.
 
-        Raises TransferFailed if the leader keeps its role, NoLeader or Unreachable if there is none, and OutcomeUnknown
-        if the target may have taken over or may still do so.
+        Raises TransferFailed if the leader remains the leader, NoLeader or Unreachable if there is no leader, and
+        OutcomeUnknown if the target may have taken over or may still do so.
         """
         check_timeout(timeout_seconds)
         deadline = monotonic() + call_limit(timeout_seconds)
@@ -395,25 +403,30 @@ def check_read_from(wanted: str) -> None:
 
 
 class Session:
-    """Writes of this process that are applied exactly once, however often they are sent (Raft dissertation 6.3).
+    """A session, which ensures that each write is applied exactly once, even if it is retried (Raft dissertation 6.3).
 
         with node.session() as session:
             session.apply(b"deposit 10")
 
-    Without a session, apply and commit raise OutcomeUnknown if the leader changes before the answer arrives. A session
-    repeats the write with the same number until its outcome is known or the timeout is over, also if another process
-    takes the node over meanwhile. Any number of threads and greenlets can share one session, for the life of the
-    process. A forked child opens one of its own. Each session counts towards Config.sessions_max.
+    Without a session, apply() and commit() raise OutcomeUnknown if the leader changes before the answer arrives. A
+    session numbers its writes, so that the cluster recognises duplicates. It retries each write until the outcome is
+    known or the timeout expires, even if another process takes the node over. Any number of threads and greenlets can
+    share one session, for the life of the process. A forked child opens one of its own. Each session counts towards
+    Config.sessions_max.
 
-    The nodes store the answer of each write, in case the write is repeated. With each write the session confirms the
-    answers that it has received, and the nodes delete these answers. All other deletions depend on the log and never on
-    a clock. They follow the settings that the leader had when the session was opened.
+    The nodes store the answer of each write, in case the write is repeated. Each new write also reports which earlier
+    answers the caller has received, and the nodes delete those answers. Sessions and answers never expire by age, but
+    only when a limit is exceeded. The limits are the settings that the leader had when the session was opened.
 
-    If there are more than sessions_max sessions, the least recently used session expires. Sessions without a write
-    expire first, then sessions with one write, provided that their group has more than a quarter of all sessions. So a
-    client that opens sessions in a loop expires its own sessions. If the session table exceeds session_table_bytes_max,
-    the largest sessions lose their oldest answers, and then sessions with thousands of unconfirmed writes expire. If a
-    session has expired, a write that was never sent is repeated in a new session.
+    If there are more than sessions_max sessions, the least recently used session expires. However, if more than a
+    quarter of all sessions have made no write, one of those expires instead. Otherwise, the same rule applies to the
+    sessions that have made only one write. So a client that opens sessions in a loop loses its own barely used
+    sessions.
+
+    The nodes keep all sessions, and the answers to their writes, in a table. If the table exceeds
+    session_table_bytes_max, the largest sessions lose their oldest answers. If that is not enough, a session expires if
+    its caller has not confirmed the answers to thousands of writes. When a session has expired, its unsent writes move
+    to a new session.
     """
 
     def __init__(self, node: ClusterMethods) -> None:
@@ -441,17 +454,18 @@ class Session:
             own.close()
 
     def apply(self, command: bytes, timeout_seconds: float | None = None) -> bytes:
-        """Write. Blocks until the command is applied, and returns the app's reply.
+        """Write the command exactly once. Blocks until the command is applied, and returns the app's reply.
 
-        Raises NothingHappened errors if the command will not be applied, OutcomeUnknown after the timeout,
-        SessionExpired if the session expired after an attempt that may have been applied, and AnswerForgotten if the
-        command was applied but its answer was too large to be stored.
+        Raises NothingHappened errors if the command will not be applied, and OutcomeUnknown after the timeout. Raises
+        SessionExpired if the session has expired, and an earlier attempt may already have applied the command. Raises
+        AnswerForgotten if the command was applied but its answer was too large to be stored.
         """
         reply: bytes = self._write(CallKind.APPLY, command, timeout_seconds)
         return reply
 
     def commit(self, command: bytes, timeout_seconds: float | None = None) -> int:
-        """Write. Blocks until the command is applied, and returns its index. Raises the errors of apply."""
+        """Write the command exactly once. Blocks until the command is applied, and returns its index. Raises the errors
+        of apply()."""
         index: int = self._write(CallKind.COMMIT, command, timeout_seconds)
         return index
 

@@ -25,7 +25,8 @@ class RightsCalls(ABC):
     def _deadline(self, timeout_seconds: float | None) -> float: ...
 
     def access(self, timeout_seconds: float | None = None) -> tuple[AccessRule, ...]:
-        """Return the access rules by client name. Requires the role admin, as set_access and drop_access do."""
+        """Return the access rules by client name. Requires the access role "admin", as set_access and drop_access
+        do."""
         deadline, route = self._deadline(timeout_seconds), self._remote()
         answer = route.ask_any(
             deadline,
@@ -49,19 +50,23 @@ class RightsCalls(ABC):
         read: prefixes of the keys that the client may read. "" means all keys.
         write: prefixes of the keys that the client may read and write.
 
-        To list or watch a prefix, a client needs the right to read all keys with that prefix. To read a named feed, a
-        client needs the right to write the feed's name as a key, because reading moves the stored position. A feed
-        without a name needs no such right. A feed omits commands for keys that the client may not read. Rules are
-        replicated, and survive a recovery and a restored backup. Calls that a rule forbids are logged once a minute for
-        each client, without the key.
+        To list or watch a prefix, a client needs the right to read all keys with that prefix. Reading a named feed
+        counts as a write, because it moves the feed's stored position. So the client needs the right to write the key
+        that has the same name as the feed. A feed without a name needs no such right. A feed omits commands for keys
+        that the client may not read. Rules are replicated, and survive a recovery and a restored backup. Calls that a
+        rule forbids are logged once a minute for each client, without the key.
 
-        Raises ConfigError, NothingHappened errors, OutcomeUnknown, and Rejected if the servers do not authenticate
-        clients.
+        Can raise ConfigError, OutcomeUnknown or a subclass of NothingHappened. Raises Rejected if the nodes do not
+        authenticate clients.
         """
         self._set_access(encode_rule(checked_rule(client, read, write)), timeout_seconds)
 
     def drop_access(self, client: str, timeout_seconds: float | None = None) -> None:
-        """Delete the rule of a client, so that the rule "*" or its role applies. A missing rule is not an error."""
+        """Delete the access rule of a client.
+
+        Afterwards the default rule "*" applies to the client. If there is no default rule, only the client's access
+        role restricts it. Deleting a rule that does not exist is not an error.
+        """
         self._set_access(pb.AccessRule(client=checked_rule(client).client, dropped=True), timeout_seconds)
 
     def _set_access(self, rule: pb.AccessRule, timeout_seconds: float | None) -> None:

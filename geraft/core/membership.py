@@ -26,12 +26,13 @@ class PeerRefusal(IntEnum):
 
 
 class Member(NamedTuple):
-    """One server of a cluster.
+    """One node of a cluster.
 
-    id: the server's name, which never changes.
-    address: the "host:port" at which the other servers reach it.
-    store_id: the identity of the store that holds its log and vote; "" until it is known. A server that uses this id
-    with another store has lost its votes and entries, and is refused (Raft dissertation 3.8).
+    id: the node's name, which never changes.
+    address: the "host:port" at which the other nodes reach it.
+    store_id: the identity of the log store that holds its log and vote; "" until it is known. If a node has this
+    member's `id` but a different log store, it has lost the member's votes and entries, so the cluster refuses it (Raft
+    dissertation 3.8).
     """
 
     id: str
@@ -41,11 +42,12 @@ class Member(NamedTuple):
 
 @dataclass(frozen=True)
 class Birth:
-    """Names a cluster from its founding, restore or recovery until the next of these (docs/hazards.md, rule 21).
+    """Identifies one generation of a cluster. A generation begins when the cluster is created, restored or recovered
+    (docs/hazards.md, rule 21).
 
     cluster_id: the cluster id at that time.
     identity: the random identity of the cluster, which a restore or a recovery keeps.
-    generation: 0 after the founding. A restore or a recovery raises it to the Unix time, and at least by one.
+    generation: 0 for a new cluster. A restore or a recovery raises it to the Unix time, and at least by one.
     """
 
     cluster_id: str
@@ -63,12 +65,15 @@ class Configuration:
 
     outgoing: in a joint configuration, the voters of the old configuration; otherwise empty. A joint configuration
     needs a majority of both the old and the new voters.
-    birth: None below feature level 4, and in the first configurations of a cluster.
-    lossy_stores: the stores of members that were demoted because they had lost acknowledged data. Every other copy of
-    such a store must not pass for a learner on purpose. It is empty without a birth.
+    birth: the cluster's random identity and its generation, a number that rises with each restore or recovery. Members
+    compare this field to refuse nodes of another cluster. It is None until a leader has recorded it, and while the
+    cluster follows the rules of an older release (a feature level below 4).
+    lossy_stores: a list of log store ids. When the leader demotes a voter to a learner because it has lost acknowledged
+    data, the leader adds the id of that member's log store. A node that finds its log store listed never votes again,
+    even if it runs on another copy of the data directory. The list is empty while `birth` is None.
     has_read_leases: whether leaders may grant read leases (read_leases.py). It is false below feature level 5.
 
-    Configurations with the same members are equal, whatever these last three fields are.
+    Comparisons of configurations ignore `birth`, lossy_stores and has_read_leases.
     """
 
     voters: tuple[Member, ...]
@@ -79,23 +84,23 @@ class Configuration:
     has_read_leases: bool = field(default=False, compare=False, repr=False)
 
     def birth_in(self, cluster_id: str) -> Birth | None:
-        """Return the birth, unless it belongs to the part of the log from before a recovery."""
+        """Return the field `birth`; None if it describes the cluster before a recovery."""
         birth = self.birth
         return birth if birth is not None and birth.cluster_id == cluster_id else None
 
     @cached_property
     def members(self) -> dict[str, Member]:
-        """All servers that receive the log, by id."""
+        """All nodes that receive the log, by id."""
         return {member.id: member for group in (self.outgoing, self.learners, self.voters) for member in group}
 
     @cached_property
     def voter_ids(self) -> frozenset[str]:
-        """All servers whose votes are requested."""
+        """All nodes whose votes are requested."""
         return frozenset(member.id for group in (self.outgoing, self.voters) for member in group)
 
     @cached_property
     def unidentified_ids(self) -> frozenset[str]:
-        """The ids of the members whose store ids are not recorded yet."""
+        """The ids of the members whose log store ids are not recorded yet."""
         return frozenset(id for id, member in self.members.items() if not member.store_id)
 
     @cached_property
@@ -110,7 +115,7 @@ class Configuration:
         return tuple(frozenset(member.id for member in group) for group in groups)
 
     def with_store_ids(self, store_ids: Mapping[str, str]) -> Configuration:
-        """Return this configuration with missing store identities filled in."""
+        """Return this configuration with missing log store identities filled in."""
 
         def filled(group: tuple[Member, ...]) -> tuple[Member, ...]:
             return tuple(
@@ -206,7 +211,7 @@ class AddServer:
 class RemoveServer:
     """Remove a member.
 
-    replaced_by: the store id of an empty server that is to take over the member's id. If the member already has that
+    replaced_by: the store id of an empty node that is to take over the member's id. If the member already has that
     store id, it is not removed.
     """
 

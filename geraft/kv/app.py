@@ -74,16 +74,18 @@ class _KeyValueExtension(NodeExtension):
 
 
 class KeyValueApp(SimpleRaftApp, OffersExtras):
-    """The state machine of the key-value store. Keys are text, values bytes; geraft.kv.commands encodes commands and
-    queries.
+    """The state machine of the key-value store. Keys are text, and values are bytes. The module geraft.kv.commands
+    encodes commands and queries.
 
-    An invalid command gets a reply with `refused` set. It never raises, because a retry would be just as invalid.
-    Invalid queries raise ValueError.
+    An invalid command gets a reply with `refused` set. The state machine does not raise, because an exception would
+    make the node retry a command that can never succeed. Invalid queries raise ValueError.
 
-    snapshot_every: the number of writes after which the app requests a snapshot of its present state; 0 for never.
+    snapshot_every: the number of writes after which the state machine requests a snapshot of its present state; 0 for
+    never.
     """
 
     keys_of = staticmethod(keys_of)
+    """A static method that returns the keys that a command or query accesses, for the rules of geraft.rights."""
 
     def __init__(self, *, snapshot_every: int = 0) -> None:
         self._snapshot_every = snapshot_every

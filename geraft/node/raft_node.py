@@ -60,26 +60,26 @@ NodeSession = Session
 
 
 class RaftNode(NodeMethods):
-    """One server of a cluster, running in this process.
+    """A node of a cluster that runs in this process, and applies the Raft log to your state machine.
 
         node = RaftNode(app, SqliteStorage("n1.db"), id="n1", bootstrap={"n1": "127.0.0.1:7001", ...})
         with node:
             node.apply(b"deposit 10")
 
     app: your state machine.
-    storage: the store of the node's log. Each node needs its own.
+    storage: the log store. Each node needs its own.
     id: the name of the node, which never changes.
     listen: the "host:port" to bind. The default is this node's address in the bootstrap list or, later, in the log.
     Port 0 takes a free port.
     bootstrap: the first voters of a new cluster, as a dict of addresses by id. The list must be the same on each of
-    these voters. It founds a cluster only if the store is empty. If the store holds state, the list does not change the
-    membership. It may then name the original or the present members, and its addresses are also used to find them. The
-    start fails if the list belongs to another cluster.
-    cluster_name: a name that distinguishes clusters which are founded with equal bootstrap lists.
-    join: addresses of members of a cluster to join. If its store is empty, the node asks to be added, and start()
+    these voters. It creates a cluster only if the log store is empty. If the log store holds state, the list does not
+    change the membership. In that case the list may name the original or the present members, and the node also looks
+    for the members at the listed addresses. The start fails if the list belongs to another cluster.
+    cluster_name: a name that distinguishes clusters which are created with equal bootstrap lists.
+    join: addresses of members of a cluster to join. If its log store is empty, the node asks to be added, and start()
     returns once the node is a learner that the leader can reach. The node becomes a voter when it has caught up, or
-    stays a learner (a read replica) if `learner` is set. If the store already holds state of that cluster, join has no
-    effect.
+    stays a learner (a read replica) if `learner` is set. If the log store already holds state of that cluster, join has
+    no effect.
     advertise: the "host:port" under which the other members reach this node, if it differs from `listen`. A node that
     restarts with a new address registers it with the cluster.
     dial: maps a member's address to the address to connect to instead, for a tunnel or a proxy.
@@ -97,8 +97,8 @@ class RaftNode(NodeMethods):
     Every method may be called from any thread and any greenlet, with or without gevent's monkey-patching, and blocks
     only its caller.
 
-    A node can be started once, and runs in the process that started it. In a forked child, apply, commit, read,
-    sessions, feeds, status and cluster_info reach the node through a Client. Everything else raises NodeForked.
+    A node can be started once, and runs in the process that started it. In a forked child, apply(), commit(), read(),
+    status(), cluster_info(), sessions and feeds reach the node through a Client. Everything else raises NodeForked.
 
     An id has 1 to 255 printable ASCII characters, without spaces, commas and equal signs. An address is "host:port" or
     "[::1]:7001"; the host 0.0.0.0 is valid only for `listen`.
@@ -162,7 +162,7 @@ class RaftNode(NodeMethods):
         self.group = group
         """The node's group in a RaftHost; "" for a node with its own server."""
         self.pages = Pages(self)
-        """WSGI application with the pages of plugins, served on the port of the node."""
+        """WSGI application with the plugin pages, served on the port of the node."""
         spec = NodeSpec(
             id=id,
             listen=listen,
@@ -195,21 +195,21 @@ class RaftNode(NodeMethods):
     # Life
 
     def start(self, timeout_seconds: float = 30.0) -> Self:
-        """Open the store, listen, and take part in the cluster. Blocks until the node runs, but does not wait for a
+        """Open the log store, listen, and take part in the cluster. Blocks until the node runs, but does not wait for a
         leader.
 
-        With join and an empty store, blocks until the cluster has added the node. The first start in a process loads
-        the installed plugins (docs/plugins.md).
+        With `join` and an empty log store, the call blocks until the cluster has added the node. The first start in a
+        process loads the installed plugins (docs/plugins.md).
 
-        Raises StorageError for a store that is locked, corrupt, foreign or too new, and BootstrapRefused, JoinRefused,
-        AddressInUse, ClassEdited and GrpcHubTaken. The node then releases its store and port, and can't be started
-        again.
+        Raises StorageError if the log store is locked or corrupt, does not belong to this node, or has too new a
+        format. Can also raise BootstrapRefused, JoinRefused, AddressInUse, ClassEdited and GrpcHubTaken. After any of
+        these errors, the node releases its log store and port, and can't be started again.
 
         If the node already runs in the parent process, for example under a development server with a reloader, this
         object calls that node through a Client, like a forked child does.
 
-        In a process patched by gevent, a running node keeps the hub in which it was started from exiting, even if the
-        hub has no other work.
+        In a process patched by gevent, a running node keeps alive the event loop (gevent's hub) in which it was
+        started. That loop does not exit even if it has no other work.
         """
         check_timeout(timeout_seconds)
         keep_sources()
@@ -233,10 +233,12 @@ class RaftNode(NodeMethods):
         return self
 
     def stop(self, timeout_seconds: float | None = None) -> None:
-        """Send the pending calls of `later`, transfer leadership, and stop. Does nothing if the node has stopped.
+        """Send the commands that later() has queued, transfer leadership, and stop. Does nothing if the node has
+        stopped.
 
-        Blocks at most timeout_seconds. By default the method waits for the pending calls as long as the cluster answers
-        them, and then for at most Config.stop_timeout_seconds. The exit of the process stops a node in the same way.
+        Blocks at most timeout_seconds. Without that argument, the method first waits for the pending calls, as long as
+        the cluster keeps answering them. The rest of the stop then takes at most Config.stop_timeout_seconds. The exit
+        of the process stops a node in the same way.
         """
         if timeout_seconds is not None:
             check_timeout(timeout_seconds)
@@ -269,7 +271,7 @@ class RaftNode(NodeMethods):
 
     @property
     def config(self) -> Config:
-        """The present settings: those given at the start, with the changes made by tune."""
+        """The present settings: those given at the start, with the changes made by tune()."""
         return self._runtime.tuner.config
 
     def tune(self, timeout_seconds: float = CALL_SECONDS, **changes: float) -> Config:
@@ -277,12 +279,13 @@ class RaftNode(NodeMethods):
 
             node.tune(heartbeat_interval_seconds=0.2, election_timeout_seconds=2.0)
 
-        changes: fields of Config that docs/configuration.md marks as tunable. Either all or none are changed. They are
-        lost when the node restarts. Settings that must be equal on all nodes have to be set on each, as `geraft config
-        set` does; leases stay valid while the nodes differ.
+        changes: fields of Config that need no restart (docs/configuration.md). All or none are changed. The changes are
+        lost when the node restarts. Settings that must be equal on all nodes have to be set on each, as
+        `geraft config set` does. The guarantees of "lease" reads and of lease_seconds() hold even while the nodes have
+        different values.
 
-        Raises ConfigError for fields that are not tunable and for invalid values, NodeStopped, and OutcomeUnknown if
-        the node did not apply the change in time.
+        Raises ConfigError for invalid values, and for settings that can't change while the node runs. Raises
+        NodeStopped if the node does not run, and OutcomeUnknown if the node did not apply the change in time.
         """
         check_timeout(timeout_seconds)
         timeout_seconds = call_limit(timeout_seconds)
@@ -296,22 +299,25 @@ class RaftNode(NodeMethods):
         return config
 
     def lease_seconds(self) -> float:
-        """Return the number of seconds during which no other server can become leader; 0.0 if this node may not be
-        the leader.
+        """Return the number of seconds during which no other node can become leader; 0.0 if it is not certain that this
+        node is the leader.
 
-        Use it for work that only the leader may do. The signals leader_confirmed and leader_lost mark when to begin and
-        end such work. Unlike the signals, this value is correct even if the process was suspended in between. The
-        method sends no messages, and reads a clock that continues while the machine sleeps. The guarantee depends on
+        Call this method before work that only the leader may do. The signals leader_confirmed and leader_lost mark when
+        to begin and end such work. A signal may arrive too late if the process was suspended, but the result of this
+        method is correct even then. The method sends no messages, and reads a clock that continues while the machine
+        sleeps. The result is reliable as long as the speeds of the nodes' clocks differ by at most
         Config.clock_drift_max.
 
-        The result is also 0.0 until the followers have granted an exclusive lease, during which they vote for no other
-        server. The leader requests that lease once this method is called or one of the two signals has a receiver, and
-        gets it a few heartbeats later. Followers grant exclusive leases only while they are used, and for 10 s longer.
+        A result above 0.0 needs an exclusive lease: a period during which the followers vote for no other node. The
+        leader requests the exclusive lease when this method is called, or when a receiver is connected to the signal
+        leader_confirmed or leader_lost. The followers grant it a few heartbeats later, and keep renewing it until 10 s
+        after its last use.
 
-        A time that was returned stays valid. After leadership is transferred or lost, the method returns 0.0 at once,
-        but no other server leads before that time has passed. So a transfer of leadership waits for the end of that
-        time: at most 0.9 s by default, and in stop() at most half of the stop timeout. Writes continue meanwhile. A
-        leader that receives a later term steps down, but neither votes nor campaigns until that time has passed.
+        Once this method has returned a period, no other node becomes leader before that period ends. This holds even if
+        the node loses or gives up leadership meanwhile, so that later calls return 0.0. A transfer of leadership
+        therefore waits for the end of the period, while writes continue. By default the wait is at most 0.9 s. During
+        stop(), it is at most half of the stop timeout. A leader that learns of a newer election (a higher term) steps
+        down, but takes no part in elections until the period has ended.
 
         After geraft.open, call this method as `obj.node.raft_node.lease_seconds()`.
         """
@@ -324,9 +330,10 @@ class RaftNode(NodeMethods):
         return seconds if is_exclusive else 0.0
 
     def leader_elsewhere(self) -> Client | None:
-        """Return None, which means that callers wait on this node and not through a client of the leader.
+        """Always return None. A caller that waits for a change of the state then waits on this node, and does not ask
+        the leader.
 
-        The node's own copy of the state wakes waiting callers in this process. For internal use.
+        Waiting callers in this process wake up when the node's own copy of the state changes. For internal use.
         """
         return None
 
@@ -357,8 +364,8 @@ class RaftNode(NodeMethods):
         return self._runtime.life.reached_at
 
     def make_client(self, *, exactly_once: bool = False) -> Client:
-        """Return a client of the cluster, with the rights of this node and its address as the first seed. Close it
-        after use."""
+        """Return a client of the cluster, which has this node's rights and contacts this node first. Close it after
+        use."""
         bytes_max = self.config.largest_message_bytes
         parts = self._runtime.parts
         return node_client(

@@ -41,7 +41,7 @@ class CommandCall(Generic[P, R_co]):
 
     @abstractmethod
     def commit(self, *args: P.args, **kwargs: P.kwargs) -> int:
-        """Block only until a quorum has the command on disk, and return its log index.
+        """Block only until a majority has the command on disk, and return its log index.
 
         The command is applied later; its result is not returned.
         """
@@ -54,8 +54,8 @@ class CommandCall(Generic[P, R_co]):
             bank.deposit.many([("ann", 500), ("bob", 20)])
 
         Costs one write, however many calls there are, and no other command comes between them. Returns the results in
-        order. If some calls were refused, raises PartlyApplied, which has the outcome of each call. If a call raised
-        anything else, raises CommandFailed, and no call is applied.
+        order. If some calls were refused, raises PartlyApplied, which has the outcome of each call. If a call fails
+        with any other exception, no call is applied, and many() raises CommandFailed.
         """
 
     @abstractmethod
@@ -66,8 +66,9 @@ class CommandCall(Generic[P, R_co]):
         Pending calls are sent in batches, in the order in which they were made. This method blocks only if very many
         calls are pending. The time limit of a call begins when it is sent.
 
-        The end of a `with` block, the node's stop(), the client's close() and the exit of the process wait for all
-        pending calls, as long as the cluster answers. An error that no get() has raised is logged.
+        geraft waits for all pending calls at the end of the object's `with` block, in the node's stop(), in the
+        client's close(), and when the process exits. It waits only as long as the cluster keeps answering. If a call
+        fails and you never fetch its error with get(), the error is logged.
         """
 
 
@@ -241,8 +242,9 @@ def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
     `version` and `name` identify the command in the log. To change what a call does, raise the version, and keep the
     old method for existing log entries: see docs/objects.md.
 
-    During a rolling restart, callers use the old version until all members have the new one; a member that does not
-    answer counts as old. Every node refuses an entry that is not a call of the class.
+    While you deploy a new version of a command, callers use the old version until all members have the new one. A
+    member that does not answer is assumed to have only the old version. If a log entry holds anything other than a call
+    of one of the class's commands, every node refuses that entry.
     """
     if method is None:
         return lambda method: Command(method, name, version)
@@ -256,8 +258,10 @@ def query() -> Callable[[Callable[Concatenate[Any, P], R]], Query[P, R]]: ...
 def query(method: Any = None, /) -> Any:
     """Make a method a query: it reads the replicated object, and must not change it.
 
-    @geraft.query
-    def balance(self, account: str) -> int: ...
+        @geraft.query
+        def balance(self, account: str) -> int: ...
+
+    ReplicatedObject.with_options selects the consistency of queries.
     """
     return query if method is None else Query(method, "", 1)
 

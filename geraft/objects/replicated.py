@@ -33,6 +33,8 @@ class ReplicatedObject:
 
             @geraft.command
             def deposit(self, account: str, cents: int) -> int:
+                if not isinstance(cents, int) or cents <= 0:
+                    raise geraft.Refused("a deposit must be a whole number above 0")
                 self.balances[account] = self.balances.get(account, 0) + cents
                 return self.balances[account]
 
@@ -43,56 +45,75 @@ class ReplicatedObject:
     sends each call to the cluster. Bank() is a plain object with the state; each node creates one, and tests can do so
     as well. Commands and queries run one at a time, so they need no locks.
 
-    Snapshots contain the attributes; these may have any type that is allowed for arguments (see docs/objects.md). A
-    class may define its own snapshot(self) -> bytes, and restore(self, snapshot: bytes) -> None, which is called on a
-    new object.
+    A snapshot contains the object's attributes, which may have the same types as the arguments of commands
+    (docs/objects.md). For a format of your own, define `snapshot(self) -> bytes` and
+    `restore(self, snapshot: bytes) -> None`. The node calls restore() on a new object.
 
     Optional methods, called on every node:
 
-    time_passed(self) -> None: called before the commands of an entry whose log time is later than that of the previous
-    entry. Use it to remove expired data.
+    - `time_passed(self) -> None`: called whenever a new log entry advances the log time, before that entry's commands
+      run. Use it to remove expired data.
 
-    next_deadline(self) -> float | None: the context.elapsed_seconds at which time_passed has to be called next, even if
-    there are no commands; None for never.
+    - `next_deadline(self) -> float | None`: the context.elapsed_seconds at which time_passed has to be called next,
+    even if there are no commands; None for never.
 
-    state_hash(self, anew: bool) -> bytes: a hash by which nodes detect that their states differ; see
+    - `state_hash(self, anew: bool) -> bytes`: a hash by which nodes detect that their states differ; see
     RaftApp.state_hash.
 
     The keyword in `class Bank(ReplicatedObject, name="Bank")` sets the name of the class in the log and in snapshots.
     Keep this name when you rename the class.
 
-    Limits: A call is refused if it exceeds message_bytes_max, or if it has an integer of more than 2,048 bytes, more
-    than 2,000,000 containers (a deque counts as ten), more than 100 different keys or members with the same hash(), or
-    integer keys that are chosen to make a dict or set slow. Containers may be nested 64 levels deep, of which 30 may be
-    containers other than lists and dicts. The results of all calls in one entry may total 64 MiB; further calls are
-    applied, but raise AnswerLost.
+    A call is refused if it is larger than Config.message_bytes_max, or if its arguments contain:
 
-    These limits apply to each call alone. Over many calls, numeric keys from an untrusted caller can still make a dict
-    slow; strings cannot, and structures are safe with all keys. geraft.open raises an error if an initial attribute has
-    an unsupported type. Attributes that a command sets are checked only from time to time: the node then logs an error,
-    and `geraft status` shows the problem once a snapshot has failed.
+    - an integer of more than 2,048 bytes
+    - more than 2,000,000 containers, where a deque counts as ten
+    - more than 100 different dict keys or set members with the same hash()
+    - integer keys that are chosen to make a dict or set slow.
 
-    Failures: To undo a call that raised, a node restores its last copy in memory and repeats the commands since. For a
-    state above 4 MiB or a class with its own snapshot(), that copy is a snapshot, which separates shared values. If
-    time_passed raises, the error is logged and its changes are undone.
+    Containers may be nested 64 levels deep. At most 30 of these levels may be containers other than lists and dicts.
+    The results of all calls in one log entry may total 64 MiB. Calls beyond that limit are applied, but raise
+    AnswerLost.
 
-    State checks: Without state_hash, nodes compare hashes of the attributes, but only after new entries or a restart,
-    and at most every ten election timeouts. Hashing takes at most a hundredth of the leader's time. Writes wait for a
-    hash about as long as for a snapshot. Nodes whose __init__ sets different attributes are not compared.
-    state_check_entries=0 turns the checks off.
+    geraft checks the arguments of each call for keys with colliding hashes, but it does not compare different calls. So
+    an untrusted caller can still slow down a dict of your object by adding colliding numeric keys over many calls.
+    String keys are safe, and geraft.structures is safe with all keys.
 
-    Edits: After a crash, a node raises ClassEdited if the entries since its snapshot produce other outcomes than in
-    their first run; see docs/objects.md. The messages of refusals and failures are not compared. The attributes of a
-    small state are compared after each batch of entries, within half a percent of the time. Attributes that
-    were added or removed are ignored, and so are all attributes of a class with its own snapshot().
+    geraft.open raises an error if `__init__` sets an attribute of an unsupported type. Attributes that a command sets
+    are checked only from time to time. If that check finds an unsupported type, the node logs an error. `geraft status`
+    shows the problem once a snapshot has failed.
 
-    Snapshots before an edit: A node makes a snapshot when it stops. It also makes one when no command of the class has
-    run for two seconds, or for a second per 100 KB of state, unless the state exceeds 4 MiB or compaction_log_bytes is
-    0. It skips these snapshots, and logs why, in these cases: a value is referenced twice or can't be stored; a command
-    has changed a class attribute or a global variable (docs/objects.md); a type was registered after
-    geraft.open; a feed has not confirmed a refused or failed call. The snapshot at a stop has to be complete within
-    stop_timeout_seconds. In a process patched by gevent, a signal handler can't wait for the snapshot: let the handler
-    set a flag, and stop the node outside it.
+    Failures: A node keeps an earlier copy of the object in memory. To undo a command that raised an exception, the node
+    restores that copy, and replays the commands that came after it. The copy is a snapshot if the state exceeds 4 MiB,
+    or if the class defines snapshot(). A snapshot does not preserve shared references: if two attributes refer to the
+    same list, for example, each has its own list after the snapshot is restored. If time_passed raises, the error is
+    logged and its changes are undone.
+
+    State checks: If the class has no state_hash(), the nodes compare hashes of the object's attributes. They do so only
+    after new entries or a restart. Two comparisons are at least ten election timeouts apart. Hashing takes at most 1%
+    of the leader's time. Computing a hash delays writes about as long as making a snapshot does. Two nodes are not
+    compared if their versions of the class set different attributes in __init__. state_check_entries=0 turns the checks
+    off.
+
+    Edits of the class: After a crash, a node replays the entries since its last snapshot. It raises ClassEdited if a
+    replayed command has a different result or error than when it first ran (docs/objects.md). The comparison ignores
+    the text of error messages. For a small object, the node also compares the object's attributes after each batch of
+    entries. It does so only while that check takes at most 0.5% of the node's time. Attributes that were added or
+    removed are ignored, and so are all attributes of a class with its own snapshot().
+
+    Extra snapshots: A node makes a snapshot when it stops, so that it need not replay old commands after you have
+    edited the class. It also makes an idle snapshot when no command of the class has run for two seconds. If the state
+    is larger than 200 KB, the node instead waits one second for each 100 KB. There are no idle snapshots if the state
+    exceeds 4 MiB, or if compaction_log_bytes is 0. The node skips both kinds of extra snapshot, and logs why, in these
+    cases:
+
+    - The object refers to the same value twice, or holds a value that can't be stored.
+    - A command has changed a class attribute or a global variable (docs/objects.md).
+    - A type was registered after the call of geraft.open.
+    - A call was refused or has failed, and the consumer of a feed has not yet confirmed that it has processed that
+      call.
+
+    The snapshot that a node makes when it stops has to be complete within stop_timeout_seconds. In a process patched by
+    gevent, a signal handler can't wait for the snapshot: let the handler set a flag, and stop the node outside it.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_geraft_context")  # a slot, so that it is not an attribute of the state
@@ -130,12 +151,14 @@ class ReplicatedObject:
         consistency: str = "linearizable",
         exactly_once: bool = False,
     ) -> Self:
-        """Return the object of this class that the cluster holds, reached through a node or a client.
+        """Return a proxy of the cluster's replicated object, which sends its calls through the given node or client.
 
             bank = Bank.over(Client("10.0.0.1:7001,10.0.0.2:7001"))
 
-        cluster: a RaftNode, a node of a RaftHost's group, or a Client; the caller has to close it. For the options see
-        with_options; they apply to every call. Sends nothing. Raises ConfigError.
+        cluster: a RaftNode, a node of a RaftHost's group, or a Client; the caller has to close it.
+
+        The other arguments are those of with_options, and apply to every call. This method does not contact the
+        cluster. Raises ConfigError.
         """
         from geraft.objects.link import ClusterLink
 
@@ -155,14 +178,15 @@ class ReplicatedObject:
 
         timeout_seconds: the time limit of a call. The default is the time limit of the node or client.
         consistency: the consistency of queries: "linearizable", "lease" or "stale", as in RaftNode.read().
-        exactly_once: whether to retry commands whose outcome is unknown. A session of the node ensures that each is
-        applied only once. For a Client, set this option when you create the client.
+        exactly_once: whether to retry commands whose outcome is unknown. The node numbers the commands in a session, so
+        that a retried command is applied only once. For a Client, set this option when you create the client.
         min_index: let the contacted node answer queries from its own state, once it has applied the entry at this
-        index. Pass the result of deposit.commit() to see that command on any node.
+        index. Pass the result of a command's commit() to see that command on any node.
         max_age_seconds: let the contacted node answer queries from its own state, which must include all commands that
-        were answered at least max_age_seconds ago.
+        were acknowledged at least max_age_seconds ago.
 
-        Omitted options keep their values. On an object that is not a proxy, this method has no effect.
+        Omitted options keep their values. This method has no effect on an object that was created directly, such as
+        `Bank()` in a test.
         """
         link = self._geraft_link_or_none()
         if link is None:
@@ -171,14 +195,14 @@ class ReplicatedObject:
         return cast(Self, make_stand_in(type(self), changed))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None) -> int:
-        """Block until the node has applied the entry at index, as returned by deposit.commit; return its last
-        applied
-        index.
+        """Block until the node has applied the log entry at `index`, and return the node's last applied index.
+
+        index: the result of a command's commit(), such as bank.deposit.commit("ann", 500).
 
         timeout_seconds: the longest wait. The default is this object's time limit for calls.
 
-        Raises NothingHappened errors, such as ReadTimeout. On an object that is not a proxy, this method returns at
-        once.
+        Raises NothingHappened errors, such as ReadTimeout. This method returns at once on an object that was created
+        directly, such as `Bank()` in a test.
         """
         link = self._geraft_link_or_none()
         return self.context.index if link is None else link.wait_until_applied(index, timeout_seconds)
@@ -224,7 +248,7 @@ class ReplicatedObject:
     def context(self) -> Context:
         """Log time, log index, random numbers and new ids for the methods of the class: the same on every node.
 
-        Only the object that holds the state has a context; a proxy does not.
+        Only the object that holds the state has a `context`. The proxy that geraft.open returns has none.
         """
         context = getattr(self, "_geraft_context", None)
         if not isinstance(context, Context):
@@ -235,7 +259,8 @@ class ReplicatedObject:
     def node(self) -> RaftNode | OpenedNode:
         """The node through which the object is reached, for its status, members and snapshots.
 
-        Raises ConfigError if there is none: the object is plain, or reached through a client.
+        Reading `node` raises ConfigError if the object was created directly, as in a test, or is reached through a
+        Client.
         """
         link = self._geraft_link_or_none()
         if link is None:

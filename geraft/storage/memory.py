@@ -27,10 +27,10 @@ Image = tuple[StoredState, tuple[EntryBatch, ...]]
 
 
 class MemoryStorage(RaftStorage):
-    """A store that keeps its contents as long as the object lives, also across close() and open().
+    """A log store that keeps its contents as long as the object lives, also across close() and open().
 
-    A new MemoryStorage has no identity. So if a node restarts with a new one, the other members detect that the node
-    has lost its state.
+    Members record the id of each other's log store, and a new MemoryStorage does not have the recorded id. So if a node
+    restarts with a new MemoryStorage, the other members detect that the node has lost its state.
     """
 
     durable = False
@@ -47,7 +47,7 @@ class MemoryStorage(RaftStorage):
         return self._state, tuple(self._batches)
 
     def put_back(self, image: Image) -> None:
-        """Restore the contents of an image. Only while the store is closed."""
+        """Restore the contents that image() returned. The log store must be closed."""
         assert not self._opened, "close it first"
         self._state, self._batches = image[0], list(image[1])
 

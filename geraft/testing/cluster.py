@@ -1,9 +1,9 @@
 """Cluster: real `geraft serve` processes on loopback, which a test can kill, pause and restart.
 
-with Cluster(tmp_path) as cluster, cluster.client() as client:
-    client.apply(put("key", b"value"))
-    cluster.kill(cluster.leader())
-    assert decode_value(client.read(get("key"), timeout_seconds=20)) == b"value"
+    with Cluster(tmp_path) as cluster, cluster.client() as client:
+        client.apply(put("key", b"value"))
+        cluster.kill(cluster.leader())
+        assert decode_value(client.read(get("key"), timeout_seconds=20)) == b"value"
 
 The network of a LinkedCluster can be cut, slowed and broken; a NamespacedCluster can lose packets.
 """
@@ -42,19 +42,21 @@ from geraft.testing.ports import is_taken
 T = TypeVar("T")
 
 PATIENT = ("--set", "acceptable_pause_seconds=3")
-"""Options for nodes of tests that are not about elections: on a busy machine, a node may stall for two seconds.
+"""Options of `geraft serve` that make the cluster tolerate short pauses of a node. Use them in tests that are not about
+elections, because a node on a busy machine may stall for two seconds.
 
-Leadership transfers, membership changes and votes still use the election timeout.
+These options do not extend the time limits of leadership transfers, membership changes and votes, which still use the
+election timeout.
 """
 
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 60.0
 STATUS_TIMEOUT_SECONDS = 2.0
-"""Least timeout of one status request."""
+"""Minimum timeout of one status request."""
 WAIT_SECONDS = DefaultSeconds(30.0)
 STATUS_SECONDS = DefaultSeconds(15.0)
 CLIENT_SECONDS = DefaultSeconds(10.0)
-"""Defaults of timeout_seconds. The fixture patient_limits makes these three patient too."""
+"""Default of timeout_seconds for the clients of a Cluster. The fixture patient_limits increases it."""
 
 
 def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = WAIT_SECONDS) -> T:
@@ -111,8 +113,7 @@ class NodeProcess:
         patched: run the node with the standard library monkey-patched by gevent, like a web server on gevent.
         prefix: a wrapper command, such as nsenter. It must exec the rest of its arguments, so that the process id stays
         the same.
-        may_fork: start the process from a fork server if the system supports that. A forked process starts ten times as
-        fast.
+        may_fork: start the process from a fork server if the system supports that. A forked process starts much faster.
         """
         self.id = node_id
         self.log_path = log_path
@@ -141,7 +142,8 @@ class NodeProcess:
         """Return the whole log output so far."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
-    said = read_log  # the name in earlier releases
+    said = read_log
+    """An earlier name of the method read_log()."""
 
     def start(self) -> None:
         """Start the process and return at once."""
@@ -243,7 +245,7 @@ class Cluster:
     listen: the address on which a node listens, by id. It is needed if the node's member address is that of a proxy.
     options: additional arguments of `geraft serve` for all nodes.
     options_of: a function that returns additional arguments for a single node.
-    patched: the number of nodes, counted from the last, that run in a process monkey-patched by gevent.
+    patched: how many nodes run in a process monkey-patched by gevent. The last nodes of the cluster are chosen.
     prefix_of: a function that returns a wrapper command for a node. The command must exec the rest of its arguments.
     certificates: the issuer of credentials for nodes and clients. Passing it turns on TLS for all connections.
     secret: the secret that nodes and clients use instead of certificates. The default is GERAFT_SECRET.
@@ -351,7 +353,7 @@ class Cluster:
     def add(self, node: str, *, join: Iterable[str] = (), address: str = "", options: Iterable[str] = ()) -> None:
         """Start one more node, and block until the cluster has admitted it. Raises DidNotStart.
 
-        The node has an empty store unless it ran before.
+        The node has an empty log store unless it ran before.
 
         join: the ids of the nodes to join through, by default all.
         options: additional arguments of `geraft serve`, such as --learner.
@@ -413,6 +415,7 @@ class Cluster:
         self.nodes[node].pause()
 
     def resume(self, node: str) -> None:
+        """Let a paused node continue."""
         self.nodes[node].resume()
 
     def restart(self, node: str) -> None:
@@ -431,9 +434,8 @@ class Cluster:
         return self.leader()
 
     def replace(self, node: str) -> None:
-        """Start the node with an empty store and let it join the cluster. The node must be down and no longer be a
-        member.
-        """
+        """Start the node with an empty log store and let it join the cluster. The node must be down and no longer be a
+        member."""
         process = self.nodes[node]
         assert not process.running, f"{node} runs"
         shutil.rmtree(self.data(node))
@@ -452,7 +454,8 @@ class Cluster:
     def status(self, node: str, timeout_seconds: float = STATUS_SECONDS) -> NodeStatus:
         """Return the node's status. Raises Unreachable or ReadTimeout.
 
-        Repeats a failed request while the node runs, as the node may stall for a while on a slow machine.
+        A failed status request is retried if the node is still running, because the node may stall for a while on a
+        slow machine.
         """
         deadline = time.monotonic() + call_limit(timeout_seconds)
         while True:
@@ -504,15 +507,15 @@ class Cluster:
 
 
 OUTSIDE = "outside"
-"""The name that stands for all clients outside a LinkedCluster, as the sender or receiver of a link."""
+"""The name for all clients outside a LinkedCluster. Use it in place of a node id to name one end of a network link."""
 
 
 class LinkedCluster(Cluster):
     """A Cluster whose traffic passes through TCP proxies (`links`), so that a test can disturb the network.
 
-    Each node reaches each other node through a separate proxy. The member addresses belong to proxies too, which serve
-    the clients outside the cluster (OUTSIDE). Only this object and the clients that it creates connect to the nodes
-    directly.
+    Each node reaches each other node through a separate proxy. The addresses in the member list also lead to proxies.
+    Clients outside the cluster (`OUTSIDE`) connect through those proxies. Only this object and the clients that it
+    creates connect to the nodes directly.
     """
 
     def __init__(
@@ -555,9 +558,10 @@ class LinkedCluster(Cluster):
 
 
 class NamespacedCluster(Cluster):
-    """Cluster with a network namespace for each node; `links` cuts connections between nodes, or to OUTSIDE.
+    """Cluster with a network namespace for each node; `links` cuts connections between nodes, or between a node and the
+    clients (`OUTSIDE`).
 
-    This process must be alone in its namespace (`unshare --net`). Raises NamespacesUnavailable.
+    This process must be alone in its network namespace (`unshare --net`). Raises NamespacesUnavailable.
     """
 
     def __init__(

@@ -40,20 +40,21 @@ _LAST_ROUND_SECONDS = 0.1
 
 
 def wait_until_idle(*nodes: object, timeout_seconds: float = 60.0) -> None:
-    """Block until the nodes have done all pending background work, and all work that this work causes.
+    """Block until the nodes have done all pending background work, including any further work that results from it.
 
-    When the function returns, each node has handled its inbox, synced its log and applied all committed entries. A
-    snapshot that was due or under way is recorded or has failed, the log is compacted, and outdated snapshots are
-    deleted. The receivers of the node's signals have returned, and the logging handlers have all queued records. So a
-    test can assert right afterwards that something did not happen.
+    When the function returns, each node has handled its waiting messages, synced its log and applied all committed
+    entries. A snapshot that was due or under way is recorded or has failed, the log is compacted, and outdated
+    snapshots are deleted. The receivers of the node's signals have returned, and all queued log messages have reached
+    the logging handlers. So a test can assert right afterwards that something did not happen.
 
-    If a leader is among the nodes, its running members among them also hold its whole log, and have applied what it has
-    committed. If these nodes are a quorum, the whole log is committed. A follower that is passed without its leader
-    only finishes what it has received.
+    If you pass a leader together with running followers, the function also waits until these followers hold the
+    leader's whole log, and have applied all committed entries. If these nodes are a majority, the whole log is
+    committed. A follower that is passed without its leader only finishes processing the entries that it has already
+    received.
 
-    Work that only a future timer starts is not waited for: an election, a periodic snapshot, the expiry of a lock, or
-    the next attempt after a failed snapshot. Neither are reads, calls that have not reached the leader yet, and the
-    continuous backup. Nodes that keep receiving writes do not become idle.
+    The function does not wait for work that a timer will start later: an election, a periodic snapshot, the expiry of a
+    lock, or the next attempt after a failed snapshot. Nor does it wait for reads, for calls that have not reached the
+    leader yet, or for the continuous backup. Nodes that keep receiving writes do not become idle.
 
     nodes: nodes that run in this process. Each is a RaftNode, a RaftHost with all its groups, or what geraft.open
     returns. They may belong to different clusters. A node that was stopped or never started is idle. A node that has
@@ -61,7 +62,7 @@ def wait_until_idle(*nodes: object, timeout_seconds: float = 60.0) -> None:
 
     Any thread or greenlet may call the function, except those on which a node runs your app or your receivers. Raises
     AssertionError after timeout_seconds, with the components that are still busy. Raises ConfigError for an argument
-    that is no node of this process.
+    that is not a node of this process.
     """
     check_timeout(timeout_seconds)
     deadline = monotonic() + timeout_seconds

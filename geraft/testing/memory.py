@@ -1,9 +1,11 @@
 """MemoryCluster: a replicated object with the behaviour of a cluster, but without nodes, disks and waiting.
 
-cluster = MemoryCluster(Bank)
-bank = cluster.object()
-bank.deposit("ann", 500)
-cluster.pass_time(60)
+    cluster = MemoryCluster(Bank)
+    bank = cluster.object()
+    bank.deposit("ann", 500)
+    cluster.pass_time(60)
+
+See docs/testing.md.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from geraft.runtime.reports.status import NodeStatus
 Object = TypeVar("Object", bound=ReplicatedObject)
 
 BEGAN_AT = 1_800_000_000.0
-"""Unix time at the start."""
+"""Unix time at which the clock of a MemoryCluster starts."""
 
 
 class MemoryCluster(Generic[Object]):
@@ -35,7 +37,8 @@ class MemoryCluster(Generic[Object]):
     of a command. Time advances only through pass_time() and run_by().
 
     make: the class of the object, or a function that creates the object.
-    feature_level: the cluster's feature level. The default is the newest, as in a cluster founded by this release.
+    feature_level: the version of the rules by which the cluster applies commands. The default is the newest, as in a
+    cluster created by this release.
 
     Set the attribute `unreachable` to an error, such as NoLeader("cut off"), to make every call raise that error.
     """
@@ -70,7 +73,8 @@ class MemoryCluster(Generic[Object]):
             self.app.time_passed(LogTime(self.seconds, wall_seconds, 1), self.index)
 
     def run_by(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """Let time follow the given clock from now on, for tests that sleep. clock: returns seconds."""
+        """Let time follow the given clock from now on, for tests that sleep. clock: a function that returns the time in
+        seconds."""
         self._clock, self._clock_read_at = clock, clock()
 
     def _keep_time(self) -> None:
@@ -113,14 +117,16 @@ class MemoryCluster(Generic[Object]):
         return self.index
 
     def session(self) -> Self:
-        """Return the cluster itself. No call gets lost here, so each write is applied once even without a session."""
+        """Return the cluster itself. A real cluster needs a client session to detect retried writes. A MemoryCluster
+        loses no calls, so each write is applied once anyway."""
         return self
 
     def close(self) -> None:
         """Do nothing. The method exists because session() returns this object, and callers close their sessions."""
 
     def status(self) -> NodeStatus:
-        """Return the status of a single node, which has no leader while the cluster is unreachable."""
+        """Return a status as if the cluster had a single node. While `unreachable` is set, the status shows no
+        leader."""
         leads = self.unreachable is None
         return NodeStatus(
             id="n1",

@@ -1,10 +1,13 @@
-"""The tests that every log store must pass, including a store of your own. Needs the extra `test` (pytest, hypothesis).
+"""The tests that every log store must pass, including a log store of your own. Needs the extra `test` (pytest,
+hypothesis).
 
-from geraft.testing.storage_suite import StorageSuite
+    from geraft.testing.storage_suite import StorageSuite
 
-class TestMyStorage(StorageSuite):
-    def make_storage(self, directory):
-        return MyStorage(directory / "log")
+    class TestMyStorage(StorageSuite):
+        def make_storage(self, directory):
+            return MyStorage(directory / "log")
+
+See docs/own-store.md.
 """
 
 from __future__ import annotations
@@ -55,14 +58,17 @@ def commands(term: int, first_index: int, last_index: int, command_bytes: int = 
 
 
 def command_of(term: int, index: int, command_bytes: int = 0) -> bytes:
+    """Return the command that commands() puts at this term and index."""
     return (b"%d.%d " % (term, index)).ljust(command_bytes, b".")
 
 
 def noop(term: int, index: int) -> EntryBatch:
+    """Return a batch of one entry without a command."""
     return EntryBatch(term=term, first_index=index, kind=EntryKind.NOOP, commands=(b"",))
 
 
 def membership(term: int, index: int, configuration: Configuration = MEMBERS) -> EntryBatch:
+    """Return a batch of one configuration entry."""
     return EntryBatch(
         term=term,
         first_index=index,
@@ -89,6 +95,7 @@ Entry = tuple[int, int, EntryKind, bytes, Configuration | None]
 
 
 def entries_of(batches: Sequence[EntryBatch]) -> list[Entry]:
+    """Return the index, term, kind, command and configuration of each entry of the batches."""
     return [
         (batch.first_index + offset, batch.term, batch.kind, command, batch.configuration)
         for batch in batches
@@ -97,6 +104,7 @@ def entries_of(batches: Sequence[EntryBatch]) -> list[Entry]:
 
 
 def entry_ids(batches: Sequence[EntryBatch]) -> list[EntryId]:
+    """Return the term and index of each entry of the batches."""
     return [EntryId(term, index) for index, term, *_ in entries_of(batches)]
 
 
@@ -105,19 +113,19 @@ class StorageSuite:
 
     The name of a subclass must begin with Test, and the subclass must define make_storage().
 
-    persistent: whether stored data outlives the store object, so that a second object for the same directory finds it.
-    If false, the same object must keep its data across close() and open().
+    persistent: whether stored data outlives the log store object, so that a second object for the same directory finds
+    it. If false, the same object must keep its data across close() and open().
     """
 
     persistent = True
 
     def make_storage(self, directory: Path) -> RaftStorage:
-        """Return an unopened store that keeps its data in the directory. It may be called again for the same
+        """Return an unopened log store that keeps its data in the directory. It may be called again for the same
         directory."""
         raise NotImplementedError
 
     def reopen(self, storage: RaftStorage, directory: Path) -> tuple[RaftStorage, StoredState]:
-        """Close the store and open it again, as a new object if it is persistent."""
+        """Close the log store and open it again, as a new object if it is persistent."""
         storage.close()
         if self.persistent:
             storage = self.make_storage(directory)
@@ -125,7 +133,7 @@ class StorageSuite:
 
     @pytest.fixture
     def storage(self, tmp_path: Path) -> Iterator[RaftStorage]:
-        """An open, empty store."""
+        """An open, empty log store."""
         storage = self.make_storage(tmp_path)
         storage.open()
         yield storage
@@ -205,8 +213,8 @@ class StorageSuite:
     # Writing ---------------------------------------------------------------------------------------------------------
 
     def test_a_store_that_lost_what_it_promised_remembers_that(self, storage: RaftStorage, tmp_path: Path) -> None:
-        """A node that lost data must never vote again, so the ballot that records the loss must be read back
-        unchanged."""
+        """A node that lost data must never vote again, so it stores VOTING_DISABLED as its vote. The log store must
+        return that value unchanged."""
         storage.write(Ballot(3, "n2"), [commands(3, 1, 4)])
         storage.write(Ballot(3, VOTING_DISABLED), [])
         storage.write(Ballot(4, VOTING_DISABLED), [commands(4, 5, 5)])
@@ -241,7 +249,8 @@ class StorageSuite:
         storage.close()
 
     def test_a_write_is_in_the_files_before_the_store_is_closed(self, tmp_path: Path) -> None:
-        """A copy of the files of an open store is what a killed process leaves."""
+        """Copy the files of a log store while it is open, to get what a killed process would leave. The copy must
+        contain every write."""
         if not self.persistent:
             return
         ballot, batches = Ballot(2, "n2"), [commands(2, 1, 3)]
@@ -668,15 +677,14 @@ class StorageSuite:
     # Everything at once ----------------------------------------------------------------------------------------------
 
     def test_any_sequence_of_calls_agrees_with_a_list_of_entries(self) -> None:
-        """The store must behave like a plain list under random writes, compactions, reads and reopenings (by
+        """The log store must behave like a plain list under random writes, compactions, reads and reopenings (by
         Hypothesis)."""
         check_any_sequence_of_calls(self)
 
 
 def check_any_sequence_of_calls(*of: StorageSuite) -> None:
-    """Make the same calls, generated by Hypothesis, on the store of each suite. Each store must agree with a list of
-    entries.
-    """
+    """Generate calls with Hypothesis, and make them on the log store of each given StorageSuite. Each log store must
+    behave like a plain Python list of entries."""
 
     class Machine(StorageMachine):
         suites = of
@@ -877,7 +885,7 @@ def _configurations_in(batches: Sequence[EntryBatch]) -> list[tuple[int, Configu
 
 
 class StorageMachine(RuleBasedStateMachine):
-    """A Hypothesis state machine that makes the same calls on the store of each suite."""
+    """A Hypothesis state machine that makes the same calls on the log store of each suite."""
 
     suites: tuple[StorageSuite, ...]
 
@@ -886,6 +894,7 @@ class StorageMachine(RuleBasedStateMachine):
         self.stores = [_Checked(suite) for suite in self.suites]
 
     def teardown(self) -> None:
+        """Close all log stores."""
         for store in self.stores:
             store.close()
 

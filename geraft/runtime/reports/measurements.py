@@ -37,7 +37,7 @@ class Durations:
 
     @property
     def up_to(self) -> list[tuple[float, int]]:
-        """Return cumulative counts: the number of durations up to each of BOUNDS_SECONDS, and then the total."""
+        """Cumulative counts: the number of durations up to each of BOUNDS_SECONDS, and then the total."""
         return list(zip([*BOUNDS_SECONDS, math.inf], accumulate(self.counts), strict=True))
 
 
@@ -45,15 +45,16 @@ class Durations:
 class Measurements:
     """Latencies and event counts of a node.
 
-    Latencies are recorded from the first request for measurements on, and counts from the start of the node.
+    The node begins to record latencies when its measurements are first requested. The counters cover the whole time
+    since the node started.
 
     commit: time from the proposal of a batch to its commit, on the leader.
     apply: time from the commit until the app has applied the batch.
     log_write: duration of one write to the log store, including its sync.
-    read_confirm: time until a quorum has confirmed a group of reads.
-    queues: number of waiting items in node_loop, log_writer, applier and signals.
+    read_confirm: time until a majority has confirmed a group of reads.
+    queues: number of waiting items in each internal queue: "node_loop", "log_writer", "applier" and "signals".
     elections: number of elections in which the node was a candidate, by reason: leader_silent, leader_gone (the
-    leader's process ended), no_leader, undecided (the previous election had no winner) and handed_over.
+    leader's process ended), no_leader, `undecided` (the previous election had no winner) and handed_over.
     leader_changes: how often the node learned of another leader.
     committed_entries: number of entries whose commit the node has learned of.
     failed_calls: number of failed calls of all nodes and clients of this process, by the name of the error.

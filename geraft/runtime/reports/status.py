@@ -35,12 +35,14 @@ class PeerStatus:
     clock_ahead_seconds: float = 0.0
     """On a leader, how far the member's wall clock is ahead of the majority's; 0 if unknown."""
     has_read_lease: bool = False
-    """On a leader, whether the member may hold a read lease, so that commits wait for it."""
+    """On a leader, whether the member may hold a read lease, which lets it answer reads without asking the leader. If
+    so, each commit waits for that member."""
     read_lease_refused_seconds: float = 0.0
-    """On a leader, for how much longer the member gets no read lease because it has held commits up; otherwise 0."""
+    """On a leader, the time until the member may get a read lease again. It is 0 unless the leader refuses read leases
+    to the member because the member has delayed commits."""
     is_behind: bool = False
-    """On a leader, whether the member needs a snapshot, or lacks the leader's first entry or one that was committed
-    five seconds ago."""
+    """On a leader, whether the member lags. A member lags if it needs a snapshot, lacks the first entry of the leader's
+    term, or lacks an entry that was committed five seconds ago."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,7 +65,7 @@ class ReceiverStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FeedStatus:
-    """Position of a feed's consumer, according to the entries that the reporting node has applied.
+    """How far the consumer of a feed has read the log. The values come from the reporting node's own copy of the data.
 
     node_id: the id of the node that owns the feed. It is "" for a feed of the whole cluster. It is also "" if the owner
     was removed from the cluster, and store_id then identifies the owner.
@@ -80,13 +82,13 @@ class FeedStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatabaseStatus:
-    """Status of a database of geraft.db, according to the entries that the reporting node has applied.
+    """Status of a database of geraft.db, as it is after the last entry that the reporting node has applied.
 
-    The leader counts the writers of all machines. Another member counts those of its own machine, and large
-    transactions.
+    On the leader, the status covers the writers of all machines. On another member, it covers only two kinds
+    of writers: those on that member's machine, and those with a large transaction.
 
     commits: the number of write transactions since the database was created.
-    waiting_writers: the number of connections that wait for the write lease.
+    waiting_writers: the number of connections that wait for the write lease, which is a transaction's turn to write.
     holder: the process that holds the write lease, as "host:pid"; "" if there is none. Clients supply this text, so
     escape it before you display it.
     """
@@ -122,7 +124,7 @@ class NodeStatus:
     cluster_id: str
     """Id of the node's cluster. A restore or a recovery changes it."""
     role: str
-    """follower, pre_candidate, candidate or leader."""
+    """The node's Raft role: "follower", "pre_candidate", "candidate" or "leader"."""
     term: int
     """The node's current term."""
     leader_id: str
@@ -158,7 +160,7 @@ class NodeStatus:
     calls_parked: int = 0
     """Number of calls that wait for a leader."""
     membership: str = ""
-    """voter, learner, removed or none, as far as the node knows."""
+    """The node's membership role as far as the node knows it: "voter", "learner", "removed" or "none"."""
     membership_change: str = ""
     """On a leader, a description of the membership change in progress; otherwise empty."""
     snapshot_error: str = ""
@@ -168,7 +170,7 @@ class NodeStatus:
     receivers: tuple[ReceiverStatus, ...] = ()
     """The receivers of signals that were slow or have raised an exception."""
     hub_stalls: int = 0
-    """Number of stalls of a hub or of the whole process."""
+    """Number of times that a gevent event loop (a hub) or the whole process has stalled."""
     hub_stalled_seconds: float = 0.0
     """Total duration of the stalls. Each is measured at the moment when it is detected."""
     feeds: tuple[FeedStatus, ...] = ()
@@ -178,7 +180,7 @@ class NodeStatus:
     log_size_bytes: int = 0
     """Size of the node's log, estimated from the average size of entries."""
     release: str = ""
-    """Version of geraft that the node runs; empty before 0.1.0."""
+    """Version of geraft that the node runs; empty if that version is older than 0.1.0."""
     wire_version: int = 0
     """Version of the node's protocol (docs/upgrades.md); 0 before 0.1.0."""
     log_version: int = 0
@@ -186,38 +188,44 @@ class NodeStatus:
     state_error: str = ""
     """Why the app's state is in quarantine (it differs from the majority's); empty if it is not.
 
-    apply_error then has the same text.
+    While state_error is not empty, apply_error has the same text.
     """
     feature_level: int = 0
-    """Feature level of the cluster at last_applied; 0 before 0.2.0."""
+    """The cluster's feature level (the version of the rules for applying entries) at the entry last_applied. It is 0 if
+    the node's release is older than 0.2.0."""
     feature_level_supported: int = 0
-    """Highest feature level of the node's release; 0 before 0.2.0."""
+    """Highest feature level that the node's release supports; 0 if that release is older than 0.2.0."""
     feature_level_allowed: int = 0
-    """Highest feature level that the node's settings permit; 0 before 0.2.0."""
+    """Highest feature level that the node's settings permit; 0 if its release is older than 0.2.0."""
     clock_ahead_seconds: float = 0.0
     """On a leader, how far its wall clock is ahead of the wall clocks of a majority."""
     date_ahead_seconds: float = 0.0
-    """On a leader, how far the date and time in the log, which apps see, are ahead of the wall clocks of a majority."""
+    """On a leader, how far the log's timestamp is ahead of the wall clocks of a majority. Apps get their date and time
+    from that timestamp."""
     state_difference: str = ""
-    """On a leader, which members have different states without being in quarantine; empty if none is known."""
+    """On a leader, a description of the members whose states differ, but which are not in quarantine (see state_error).
+    Empty if no difference is known."""
     identity: str = ""
     """Identity of the cluster, as in ClusterInfo."""
     not_ready_reason: str = ""
-    """Why a write at this node would not succeed now. Empty if it would succeed, and before 0.3.0."""
+    """Why a write at this node would not succeed now. Empty if it would succeed, or if the node's release is older than
+    0.3.0."""
     databases: tuple[DatabaseStatus, ...] = ()
     """The databases of geraft.db, ordered by name."""
     is_quiescent: bool = False
     """Whether the node of an idle group has suspended its heartbeats and timers; always false before 0.3.0."""
     generation: int = 0
-    """As in ClusterInfo."""
+    """A number that each restore and recovery of the cluster raises, as in ClusterInfo."""
     run_id: str = ""
-    """A random id that the node draws at each start, so that copies of a directory differ. Empty before 0.4.0."""
+    """A random id that the node draws at each start, so that nodes which run on copies of one data directory can be
+    told apart. Empty before 0.4.0."""
     vote_error: str = ""
-    """Why the node lacks the vote that it is meant to have. Empty if it has it or is a learner on purpose."""
+    """Why the node can't vote although it should be a voter. Empty if it can vote, or is a learner on purpose."""
     disk_free_bytes: int = 0
     """Free space on the node's disk."""
     disk_reserve_bytes: int = 0
-    """Free space below which the node has no room for new data; 0 without a disk, and before 0.4.0."""
+    """Free space below which the node has no room for new data; 0 if the node has no disk, or if its release is older
+    than 0.4.0."""
     disk_warning: str = ""
     """Why the disk needs more space soon; empty if it has enough."""
     backup_age_seconds: float = 0.0
@@ -225,20 +233,24 @@ class NodeStatus:
     backup_error: str = ""
     """Why the continuous backup fails; empty if it works, or the cluster has none."""
     listed_ids: tuple[str, ...] = ()
-    """The ids in the list of members with which the node was started. Empty without a list, and before 0.5.0."""
+    """The ids in the list of members with which the node was started. Empty if the node got no list, or if its release
+    is older than 0.5.0."""
     lists_founders: bool = False
-    """Whether the cluster was founded with that list."""
+    """Whether the cluster was created with the member list in listed_ids."""
     has_read_lease: bool = False
-    """Whether the node holds a read lease; always false before 0.5.0."""
+    """Whether the node holds a read lease, which lets it answer reads without asking another member. Always false
+    before release 0.5.0."""
     lease_reads_local: int = 0
-    """Number of reads under the node's read lease since its start, including those of attached processes.
+    """Number of reads since the node's start that its read lease allowed without asking another member. It includes the
+    reads of other processes that share the node.
 
-    The processes count without a lock, so the number may be a little too low.
+    The processes update lease_reads_local without a lock, so the number may be a little too low.
     """
     lease_reads_asked: int = 0
-    """Number of reads with the consistency "lease" that had to ask the leader or a quorum.
+    """Number of reads with the consistency "lease" that had to ask the leader or a majority.
 
-    The first node that gets a read counts it. On a leader this includes the reads of clients, which always ask it.
+    lease_reads_asked counts a read on the node that receives the read first. The leader's count includes the reads of
+    clients, because clients send them to the leader.
     """
 
 
@@ -247,10 +259,11 @@ class ClusterInfo:
     """The leader and the members, as the asked node reports them.
 
     leader_id: "" if no leader is known.
+    members: all members, including the learners.
     cluster_id: the id of the cluster, which a restore or a recovery changes.
-    identity: a random id of the cluster, which a restore or a recovery keeps. It is "" below feature level 3, and until
-    the node has applied the entry that sets it.
-    generation: 0 for a cluster that was founded. Each restore and recovery raises it.
+    identity: a random id of the cluster, which a restore or a recovery keeps. It is "" until the node has applied the
+    entry that sets it. It is also "" while the cluster follows the rules of an older release (a feature level below 3).
+    generation: 0 for a cluster that was never restored or recovered. Each restore and recovery raises it.
     """
 
     cluster_id: str

@@ -29,15 +29,17 @@ MISSING: Any = _Missing()
 
 
 class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
-    """A replicated dict. Each method is one command or query, and behaves like the method of Python's dict.
+    """A replicated dict. Each method is a single write or read in the cluster, and behaves like the method of Python's
+    dict.
 
         accounts = store.dict("accounts")
         accounts["ann"] = 500
         accounts.incr("ann", 5)
 
     Keys and values may have any type that replicated objects support. Returned values are copies: to change one, set it
-    again. `d[key] += 1` is a read followed by a write, so an update of another caller in between is lost; incr,
-    compare_and_set and Structures.transact are atomic. Items are ordered by the time at which their keys were added.
+    again. `d[key] += 1` is a read followed by a write, so it can overwrite another caller's update. Use incr(),
+    compare_and_set() or Structures.transact(), which are atomic. Items are ordered by the time at which their keys were
+    added.
     """
 
     kind = "dict"
@@ -75,16 +77,20 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     @overload
     def get(self, key: K, /, default: V | T) -> V | T: ...
     def get(self, key: K, /, default: Any = None) -> Any:
+        """Return the value of the key, or `default` if the key is missing."""
         found = call_store(self.store.dict_get, self.name, checked_key(key))
         return found[0] if found else default
 
     def keys(self) -> PagedKeys[K]:
+        """Return a view of the keys."""
         return PagedKeys(self)
 
     def items(self) -> PagedItems[K, V]:
+        """Return a view of the (key, value) pairs."""
         return PagedItems(self)
 
     def values(self) -> PagedValues[V]:
+        """Return a view of the values."""
         return PagedValues(self)
 
     @overload
@@ -92,6 +98,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     @overload
     def pop(self, key: K, /, default: V | T) -> V | T: ...
     def pop(self, key: K, /, default: Any = MISSING) -> Any:
+        """Remove the key, and return its value. For a missing key, return `default` if given, or raise KeyError."""
         found = call_store(self.store.dict_pop, self.name, checked_key(key))
         if found:
             return found[0]
@@ -111,13 +118,15 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     @overload
     def setdefault(self, key: K, default: V, /) -> V: ...
     def setdefault(self, key: K, default: Any = None, /) -> Any:
+        """Set the key to `default` if it is missing, and return the value of the key."""
         return call_store(self.store.dict_set_default, self.name, checked_key(key), default)
 
     def update(self, other: Any = (), /, **others: Any) -> None:
-        """Update like dict.update, atomically: one log entry."""
+        """Update like dict.update, in one atomic write."""
         call_store(self.store.dict_update, self.name, dict(other, **others))
 
     def clear(self) -> None:
+        """Remove all items."""
         call_store(self.store.dict_clear, self.name)
 
     def copy(self) -> dict[K, V]:
@@ -137,7 +146,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     # Methods that Python's dict lacks
 
     def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return the values of the keys that exist, by key, with one query."""
+        """Return a dict of the given keys and their values, read with one query. Missing keys are left out."""
         return call_store(self.store.dict_get_many, self.name, [checked_key(key) for key in keys])
 
     def set(self, key: K, value: V, *, ttl_seconds: float | None = None) -> None:
@@ -158,7 +167,8 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         return call_store(self.store.dict_seconds_left, self.name, checked_key(key))
 
     def incr(self, key: K, amount: Any = 1, *, start: Any = 0) -> V:
-        """Add to the number stored under the key, and return the sum. start: the value of a missing key.
+        """Add to the number stored under the key, and return the sum. start: the number to start from if the key is
+        missing.
 
         Numbers are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
         """
@@ -186,7 +196,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         after: int | None = None,
         timeout_seconds: float | None = None,
     ) -> Watch[K, V]:
-        """Return an iterator over the changes from now on: for change in accounts.watch("eu/"): ...
+        """Return an iterator over the changes from now on: `for change in accounts.watch("eu/")`.
 
         prefix: report only keys that start with this prefix.
         initial: whether to report the present items first.
@@ -196,8 +206,9 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         The iterator returns the newest value of each changed key; intermediate values may be skipped. A watch costs an
         occasional query, and memory for a copy of the watched items.
 
-        A watch that starts with `after` keeps no such copy. It may repeat the last changes, but never misses a change
-        silently: if too much has changed in the meantime, its first item is a FellBehind.
+        If you pass `after`, the watch keeps no copy of the dict's items. It may repeat the last changes, but never
+        misses a change silently. If too much has changed since the index `after`, the watch first yields a FellBehind
+        object to report the gap.
         """
 
         if not isinstance(prefix, str | bytes | None):

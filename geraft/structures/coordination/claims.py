@@ -36,9 +36,11 @@ RELEASE_SECONDS = 5.0
 
 
 class ClaimHandle(StructureHandle[ClaimCommands]):
-    """The base class of structures that a caller holds under a lease. A thread of this process renews the lease.
+    """The base class of locks and other structures that a caller acquires and releases. The caller's right to the
+    structure, called a claim lease, expires unless it is renewed. A thread of this process renews it.
 
-    Within a process, all handles with the same name and store share their leases.
+    Within a process, objects with the same name share what they hold, if they come from the same Structures object. For
+    example, you can acquire a lock through one Lock object, and release it through another.
     """
 
     exclusive: ClassVar[bool] = True
@@ -46,9 +48,11 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     thread_bound: ClassVar[bool] = False
     """Whether only the thread that acquired a claim may release it."""
     retakes_lost_place: ClassVar[bool] = True
-    """Whether a waiting caller queues again if the lease of its waiting claim has expired."""
+    """Whether a waiting caller queues again if the claim lease of its waiting claim has expired."""
     may_read_stale: ClassVar[bool] = False
-    """Whether queries follow a store with stale reads, on which a held lock could seem free."""
+    """Whether this kind of structure allows the consistency "stale", which reads a copy that may be out of date. Locks
+    do not allow it, because a held lock could seem free in such a copy.
+    """
     not_held: ClassVar[str] = ""
     """The error message for a release() without a held claim, if the corresponding class in `threading` defines one."""
     limit = 0
@@ -60,7 +64,9 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
     @property
     def token(self) -> Token:
-        """The fencing token of the caller's lease. Raises LeaseLost if the lease may have ended, like check."""
+        """The caller's fencing token, a value that is higher for each later holder. Raises LeaseLost if the caller may
+        no longer be a holder.
+        """
         lease = self._lease()
         lease.check()
         assert lease.token is not None
@@ -68,27 +74,29 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
     @property
     def lost(self) -> bool:
-        """Whether the caller has acquired a claim and not released it, but its lease may have ended."""
+        """Whether the caller may have lost a lock or similar structure that it has acquired and not yet released."""
         lease = self._own()
         return lease is not None and not lease.holds
 
     def check(self) -> None:
-        """Raises LeaseLost if the lease may have ended, and RuntimeError if the caller holds nothing. Does not block.
+        """Raise LeaseLost if the caller may have lost the lock or similar structure. Raises RuntimeError if the caller
+        has not acquired it. Does not block.
 
-        In long work, call it before each step that must not run concurrently with another holder.
+        During a long task, call this method before each step that must not run concurrently with another holder.
         """
         self._lease().check()
 
     def acquire(self) -> bool:
-        """Block until the claim is granted."""
+        """Block until the caller holds the lock or similar structure."""
         return self._take(None)
 
     def release(self) -> None:
-        """Release the claim that this thread acquired last.
+        """Release the lock or similar structure. This undoes the latest acquire() of this thread.
 
-        If this thread holds none, a claim of another thread of the process is released, except for an RLock. Raises
-        RuntimeError if no claim is held, and LeaseLost if the lease had already ended. The claim is released even if a
-        signal handler raises during the call, for example at a time limit.
+        If this thread has acquired nothing, the method undoes an acquire() of another thread in the process. An RLock
+        does not allow that. Raises RuntimeError if there is nothing to release, and LeaseLost if the caller had already
+        lost the lock or similar structure. The release takes place even if a signal handler raises during the call, for
+        example at a task's time limit.
         """
         lease: Lease | None = None
         depth: int | None = None

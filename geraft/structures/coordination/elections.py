@@ -55,14 +55,14 @@ class Election(_Named):
         election = store.election("main", "host-1")
         election.run(lead)  # blocks until elected, calls lead(), and resigns when it returns
 
-    The default candidate is host name and process id. Leadership can be lost like a Lock: `lost`, `check` and `token`
-    work as they do there.
+    By default, a candidate is identified by its host name and process id. An elected candidate can lose its leadership
+    in the same way as a holder can lose a Lock. See Lock for `lost`, `check` and `token`.
     """
 
     kind = "election"
 
     def acquire(self, timeout_seconds: float | None = None) -> bool:
-        """Stand for election, and block until elected, for at most timeout_seconds; return whether this candidate was
+        """Become a candidate, and wait for at most timeout_seconds to be elected. Return whether this candidate was
         elected.
         """
         return self._take(deadline_after(timeout_seconds), self.member)
@@ -74,7 +74,9 @@ class Election(_Named):
         self.release()
 
     def run(self, lead: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function once elected, and resign when it ends. Returns its result."""
+        """Wait until this candidate is elected, call the function, and resign when the function ends. Returns the
+        function's result.
+        """
         with self:
             return lead(*args, **kwargs)
 
@@ -88,33 +90,36 @@ class Election(_Named):
         return Leader(about, datetime.fromtimestamp(since, UTC), Token(generation, number))
 
     def contenders(self) -> list[Any]:
-        """Return the leader, then the waiting candidates, the next one first."""
+        """Return the leader, followed by the waiting candidates in the order in which they will lead."""
         leaders = [about for about, *_ in call_store(self.store.claim_holders, self.kind, self.name)]
         return leaders + call_store(self.store.claim_waiting, self.kind, self.name)
 
 
 class Party(_Named):
-    """Group membership: each member is listed while its process lives, or until it leaves.
+    """A group that processes can join. A member is listed until it leaves or its process dies.
 
         with store.party("workers", "host-3") as workers:
             share = len(workers)
 
-    The default member is host name and process id; it may be any value that is useful to others, such as an address.
+    member: the value under which this process is listed, such as its address. The default is its host name and process
+    id.
     """
 
     kind = "party"
     exclusive = False
 
     def acquire(self) -> bool:
-        """Join the party; blocks until other processes can see this member. Joining again changes nothing."""
+        """Join the group, and block until other processes can see this member. Joining again changes nothing."""
         return self._own() is not None or self._take(None, self.member)
 
     def join(self) -> None:
-        """Join, as at the start of a with block."""
+        """Join the group, which also happens at the start of a `with` block."""
         self.acquire()
 
     def leave(self) -> None:
-        """Leave, as at the end of a with block; does nothing if this member has not joined."""
+        """Leave the group, which also happens at the end of a `with` block. Does nothing if this member has not
+        joined.
+        """
         if self._own() is not None:
             self.release()
 

@@ -45,8 +45,8 @@ END_AGAIN_SECONDS = 0.5
 class Token(NamedTuple):
     """A fencing token: each later holder of the same lock or message gets a higher token.
 
-    A storage system that refuses tokens lower than the highest it has seen is safe from a holder that does not know yet
-    that its lease has ended.
+    A process may lose its lock without noticing, for example during a long pause. To protect another system from such a
+    process, send the token with each write. Let that system refuse any token lower than the highest it has seen.
     """
 
     generation: int
@@ -137,7 +137,9 @@ class Lease:
 
 
 class LeasedItem:
-    """An item, such as a message or a slot, that a caller holds while this process renews its lease."""
+    """An item that is reserved for one caller, such as a queue message or a run of a scheduled job. This process keeps
+    renewing the reservation (the claim lease).
+    """
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease

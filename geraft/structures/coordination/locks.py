@@ -16,30 +16,33 @@ class Lock(ClaimHandle):
         with store.lock("report") as lock:
             write_report(token=lock.token)
 
-    Waiters get the lock in FIFO order. A thread of the process renews the lease for as long as the lock is held. If the
-    process dies, the lock is released after lease_seconds. If the cluster can't be reached for most of lease_seconds,
-    the lock is lost: `lost` is true, `check` and the end of the with block raise LeaseLost, and the signal lease_lost
-    is sent.
+    Waiters get the lock in FIFO order. The holder has a claim lease: a right to the lock that expires unless it is
+    renewed. A thread of the process renews the claim lease for as long as the lock is held. If the process dies, the
+    lock is released after lease_seconds. If the cluster can't be reached for most of lease_seconds, this process loses
+    the lock. The attribute `lost` is then true, and geraft sends its signal lease_lost. Calling check() or leaving the
+    `with` block raises LeaseLost.
 
-    A holder treats its lease as valid for 82% of lease_seconds, counted from the moment before it sent the request.
-    This margin tolerates clocks whose speeds differ by 10%.
+    A process relies on its lock for only 82% of lease_seconds, counted from just before it asked to acquire or renew
+    the lock. This margin keeps the lock safe even if the speeds of the machines' clocks differ by 10%.
 
-    A with block releases the lock wherever an exception interrupts it: Ctrl-C, gevent.Timeout, or the time limit of a
-    task queue. Without a block, the caller has to handle exceptions just after acquire() and just before release(). If
-    an exception interrupts a waiting call, the call first waits for up to a second until the cluster has released any
-    claim that the call got, and then raises the exception.
+    Some exceptions can arrive at any moment, such as Ctrl-C, gevent.Timeout or the time limit of a task queue. A `with`
+    block releases the lock no matter when such an exception arrives. Without a `with` block, your code has to handle
+    exceptions that arrive just after acquire() and just before release(). If an exception interrupts acquire(), the
+    cluster may already have granted the lock. So acquire() spends up to a second releasing the lock before it raises
+    the exception.
     """
 
     kind = "lock"
     not_held = "release unlocked lock"
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Block until the lock is held, for at most `timeout` seconds, -1 for no limit; return whether it is held.
+        """Wait for the lock for at most `timeout` seconds, and return whether it was acquired. A timeout of -1 means no
+        limit.
 
         The timeout limits the wait for other holders. The wait for the cluster's answer has the usual time limit of a
         call (5 s by default). That limit also applies with blocking=False, because a leader may have to be elected
-        first. If the cluster does not answer, this raises the errors of a command, such as NoLeader; the lock is not
-        held then.
+        first. If the cluster does not answer, the lock is not acquired, and the method raises the same errors as any
+        write, such as NoLeader.
         """
         if not blocking and timeout != -1:
             raise ValueError("can't specify a timeout for a non-blocking call")
@@ -56,7 +59,7 @@ class RLock(Lock):
     """A reentrant lock with the interface of threading.RLock: the thread or greenlet that holds it may acquire it
     again.
 
-    It is the same lock as store.lock of the same name.
+    store.rlock(name) and store.lock(name) refer to the same lock.
     """
 
     thread_bound = True
@@ -75,7 +78,7 @@ class RLock(Lock):
 class Semaphore(ClaimHandle):
     """A lock for up to `value` holders at a time, with the interface of threading.BoundedSemaphore.
 
-    All callers must pass the same value.
+    All callers must pass the same `value` (the number of permits) for one semaphore.
     """
 
     kind = "semaphore"
@@ -162,8 +165,9 @@ class RWLock:
         with lock.writer:
             ...
 
-    Both sides have the interface of Lock. Waiters are served in FIFO order, so a steady stream of readers does not
-    starve writers. A thread that holds the read side must release it before it acquires the write side.
+    `reader` and `writer` both have the interface of Lock. Waiters are served in FIFO order, so a steady stream of
+    readers does not starve writers. A thread that holds the read side must release it before it acquires the write
+    side.
     """
 
     def __init__(self, store: ClaimCommands, name: str, *, lease_seconds: float = LEASE_SECONDS) -> None:
