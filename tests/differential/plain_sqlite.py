@@ -16,7 +16,9 @@ LISTED_REFUSALS = {
     "`VACUUM`": r"\bVACUUM\b",
     "temporary tables": r"\bCREATE TEMP\b",
     "any `PRAGMA` but": r"\bPRAGMA cache_size\b",
-    "`PRAGMA foreign_keys=OFF` that is not a dump": r"\bPRAGMA foreign_keys=OFF;.*\bDROP TABLE\b",
+    "`PRAGMA foreign_keys=OFF` in an SQL script, unless the script is a dump": (
+        r"\bPRAGMA foreign_keys=OFF;.*\bDROP TABLE\b"
+    ),
     "`DEFERRABLE INITIALLY DEFERRED`": r"\bINITIALLY DEFERRED\b",
     "`'localtime'`": r"'localtime'",
     "`sqlite_version()`": r"\bsqlite_version\(",
