@@ -4,6 +4,9 @@ The first, elapsed time, counts how long the cluster has had a leader. It does n
 can be reset. It follows the leader's monotonic clock, but runs no faster than the clocks of a majority, and never
 decreases. A sole voter also counts its pauses, and the time between its runs (runtime/clock_anchor.py).
 
+Elapsed time never catches up: from one entry to a later one, it advances no further than the leaders' clocks have. A
+lease may begin at any entry, and would otherwise end while its holder still relies on it.
+
 The second, the calendar, is the date and time according to the wall clocks of a majority. It goes back if these clocks
 are set back.
 """
@@ -13,7 +16,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from geraft.core.entries import INDEX_MAX, EntryTime, to_microseconds
+from geraft.core.entries import INDEX_MAX, NO_TIME, EntryTime, to_microseconds
 from geraft.core.quorum import agreed_value
 
 if TYPE_CHECKING:
@@ -53,16 +56,21 @@ class LogClock:
     """One server's view of log time. It advances with the entries, and with the heartbeats of the leader.
 
     id: the id of this server.
-    latest: the time of the last entry, or a later time received from a leader.
+    latest: the time of the last entry, or a later time received from the leader that has stamped that entry.
+    last_term: the term of the last entry.
     tick_seconds: the interval between ticks, if it can't be derived from the settings.
     due_us: the app's next deadline; 0 for none.
 
     In all methods, now_seconds is a time of the same monotonic clock as Tick.now_seconds.
     """
 
-    def __init__(self, *, id: str, latest: EntryTime, settings: Settings, tick_seconds: float = 0.0) -> None:
+    def __init__(
+        self, *, id: str, latest: EntryTime, settings: Settings, last_term: int = 0, tick_seconds: float = 0.0
+    ) -> None:
         self.id = id
         self.latest = latest
+        self._last_term = last_term
+        self._applied_us = 0  # the latest elapsed time that the app has reported
         self.due_us = 0
         self.may_step_back = False
         """Whether the date and time in the log may be set back. True from feature level 2 on, because only then do
@@ -76,6 +84,7 @@ class LogClock:
 
         # State of a follower.
         self._followed_term = 0
+        self._heartbeat_us = 0  # elapsed time in the last heartbeat
         self._heard_us = 0
         self._heard_at_seconds = 0.0
 
@@ -104,6 +113,25 @@ class LogClock:
             self.others_wall_us.setdefault(sender, None)
         self.revision += 1
 
+    def record_last_entry(self, term: int, time: EntryTime | None) -> None:
+        """Continue from the entry with which the log now ends. time: None if a snapshot has replaced the log.
+
+        An entry of another term discards the times of the previous leader's heartbeats and removed entries. The entry's
+        leader may have started from an earlier time, so log time would leap if we continued from them as the leader.
+        """
+        if term != self._last_term and time != NO_TIME:  # an entry without a time leaves log time as it is
+            heartbeat_us = self._heartbeat_us if term == self._followed_term else 0
+            self.latest = self.latest._replace(elapsed_us=max(self._applied_us, heartbeat_us))
+            self._wall_stamped_us = self._applied_us
+        self._last_term = term
+        if time is not None:
+            self.advance_to(time)
+
+    def record_applied(self, time: EntryTime) -> None:
+        """Adopt a time that the app has reached. It is committed, so it stays valid under every leader."""
+        self._applied_us = max(self._applied_us, time.elapsed_us)
+        self.advance_to(time)
+
     def advance_to(self, time: EntryTime) -> None:
         """Adopt the time of an entry, if it is later than `latest`.
 
@@ -118,14 +146,16 @@ class LogClock:
         """Adopt the elapsed time that the leader of the term has sent, and return our own measurement of it.
 
         Our measurement is the time in that leader's first message, plus the time that has passed on our clock since. It
-        is 0 if the leader sends no elapsed time.
+        is 0 if the leader sends no elapsed time. The leader's time is adopted only while our log ends with an entry of
+        that leader, because it may be far ahead of the entries of another leader.
         """
         if not elapsed_us:
             return 0
         if term != self._followed_term:
             self._followed_term = term
             self._heard_us, self._heard_at_seconds = elapsed_us, now_seconds
-        if elapsed_us > self.latest.elapsed_us:
+        self._heartbeat_us = elapsed_us
+        if term == self._last_term and elapsed_us > self.latest.elapsed_us:
             self.latest = self.latest._replace(elapsed_us=elapsed_us)
         return self._heard_us + to_microseconds(now_seconds - self._heard_at_seconds)
 
@@ -160,6 +190,7 @@ class LeaderClock:
         self._measured: dict[str, float] = {}  # elapsed time by each follower's clock, at its last reply
         self._ahead_since_seconds: float | None = None  # since when the calendar has been ahead of a majority
         self._steps_back = False  # whether the calendar steps back with the next entry
+        self._reached_us = 0  # the last result of elapsed_us(), from which a follower may continue as the next leader
         self.stamped_us = 0  # elapsed time of our last entry
 
         # The results of _evaluate(). They are valid for one configuration and one revision of the LogClock.
@@ -180,6 +211,16 @@ class LeaderClock:
         if seconds > self._clock.tolerated_pause_seconds + self._clock.tick_seconds:
             self._began_at_seconds += seconds
 
+    def count_quiescence(self, seconds: float) -> None:
+        """Assume that the followers have measured this time of quiescence too.
+
+        The tick that wakes a leader may append an entry before any reply arrives. That entry would otherwise drop the
+        whole time of quiescence.
+        """
+        for id in self._measured:
+            self._measured[id] += to_microseconds(seconds)
+        self._evaluated_for = None
+
     def record_elapsed(self, sender: str, elapsed_us: int) -> None:
         """Record the elapsed time that a follower has measured with its own clock; 0 if the follower has no
         measurement."""
@@ -187,7 +228,7 @@ class LeaderClock:
         self._evaluated_for = None
 
     def elapsed_us(self, now_seconds: float, configuration: Configuration) -> int:
-        """Return how long the cluster has had a leader."""
+        """Return how long the cluster has had a leader. The result never decreases."""
         running = self.running_us(now_seconds)
         latest = self._clock.latest.elapsed_us
         if latest - running > self._clock.allowance_us:  # the log was ahead of the time that we knew when elected
@@ -197,16 +238,25 @@ class LeaderClock:
             self._evaluated_for = None
         if configuration is not self._evaluated_for or self._clock.revision != self._evaluated_revision:
             self._evaluate(configuration)
-        return max(latest, running if running <= self._limit_us else int(self._limit_us))
+        confirmed = running if running <= self._limit_us else int(self._limit_us)
+        self._reached_us = max(self._reached_us, latest, confirmed)
+        return self._reached_us
 
     def running_us(self, now_seconds: float) -> int:
         """Return elapsed time by our own clock alone."""
         return self._began_us + to_microseconds(now_seconds - self._began_at_seconds)
 
     def stamp(self, now_seconds: float, configuration: Configuration) -> EntryTime:
-        """Return the time for a new entry: later than that of all entries before it."""
+        """Return the time for a new entry: later than that of all entries before it.
+
+        Time that is withheld from the entry, because no majority has measured it yet, never counts later. Only an entry
+        can begin a lease, so a stall without entries loses no time.
+        """
         latest = self._clock.latest
         elapsed_us = max(self.elapsed_us(now_seconds, configuration), latest.elapsed_us + 1)
+        withheld_us = self.running_us(now_seconds) - elapsed_us
+        if withheld_us > 0:
+            self._began_at_seconds += withheld_us / 1e6
         self.stamped_us = elapsed_us
         return EntryTime(min(elapsed_us, INDEX_MAX), min(self._calendar_us(now_seconds), INDEX_MAX))
 

@@ -193,6 +193,8 @@ class Raft(RaftState):
         self.clock.read_clocks(event.now_seconds, event.wall_us)
         if self.granted_lease.pending_seconds:
             self.granted_lease.start_counting(self.now)
+        if leader is not None and event.was_quiescent:
+            leader.clock.count_quiescence(passed)
         paused = passed - self.longest_step_seconds
         if paused > 0:
             # This process did not run, so it could not receive messages: the pause does not count as silence of the

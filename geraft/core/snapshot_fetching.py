@@ -115,6 +115,7 @@ def _install(raft: RaftState, snapshot: Snapshot) -> None:
 def _replace_log(raft: RaftState, snapshot: Snapshot) -> None:
     first_index = raft.commit_index + 1
     raft.log.reset(snapshot)
+    raft.clock.record_last_entry(snapshot.last_entry.term, None)
     raft.writes.reset_to(snapshot, raft.commit_index)
     raft.commit_index = snapshot.index
     raft.configuration_changed()

@@ -106,7 +106,9 @@ class RaftState:
         self.settings = settings
         self.rng = rng
         self.now = now_seconds
-        self.clock = LogClock(id=id, latest=log_time, settings=settings, tick_seconds=tick_seconds)
+        self.clock = LogClock(
+            id=id, latest=log_time, last_term=log.last_entry.term, settings=settings, tick_seconds=tick_seconds
+        )
         self.clock.read_clocks(now_seconds, wall_us)
 
         # Durable state as it is in memory. `writes` records how much of it is on disk.
@@ -427,7 +429,7 @@ class RaftState:
     def append(self, batch: EntryBatch) -> None:
         """Append the batch to the log and to this step's Persist. A configuration in it is in force from now on."""
         self.log.append(batch)
-        self.clock.advance_to(batch.time)
+        self.clock.record_last_entry(batch.term, batch.time)
         self.writes.save_batch(batch)
         if batch.configuration is not None:
             self.configuration_changed()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def update_deadline(raft: RaftState, updated: DeadlineUpdated) -> None:
     """Store the log time of the app's next deadline. Every server stores it, as any server may be the next leader."""
-    raft.clock.advance_to(updated.time)
+    raft.clock.record_applied(updated.time)
     raft.clock.due_us = updated.due_us
 
 

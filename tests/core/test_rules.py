@@ -2015,8 +2015,79 @@ def test_rule_15_time_is_no_faster_than_a_majority_measures() -> None:
     (time,) = stamps(step(raft, Propose(token=1, commands=(b"x",))))
     assert 1_000_000 < time.elapsed_us < 1_500_000
     answer_round(raft, "3", elapsed_us=10_000_000)
-    (time,) = stamps(step(raft, Propose(token=2, commands=(b"x",))))
-    assert time.elapsed_us == pytest.approx(10_000_000, abs=5), "with one of them we are a majority"
+    pass_time(raft, 0.5)
+    assert stamp_us(raft) - time.elapsed_us == pytest.approx(500_000, abs=5), "with one of them we are a majority"
+
+
+def stamp_us(raft: Raft) -> int:
+    """Append an entry, and return its elapsed time."""
+    (time,) = stamps(step(raft, Propose(token=1, commands=(b"x",))))
+    return time.elapsed_us
+
+
+def test_rule_15_time_that_was_withheld_from_an_entry_never_counts() -> None:
+    raft = make_leader()
+    pass_time(raft, 1.2)
+    granted_us = stamp_us(raft)
+    assert granted_us == pytest.approx(300_000, abs=5)
+    answer_round(raft, elapsed_us=1_200_000)
+    pass_time(raft, 0.1)
+    assert stamp_us(raft) - granted_us == pytest.approx(100_000, abs=5)
+
+
+def test_rule_15_entry_is_not_earlier_than_a_heartbeat_before_it() -> None:
+    """The next leader continues from the heartbeat."""
+    raft = make_leader()
+    answer_round(raft, elapsed_us=1_000_000)
+    heartbeat = sent(pass_time(raft, 1.0), Heartbeat)[-1]
+    answer_round(raft, elapsed_us=1)  # an old reply that was overtaken
+    assert stamp_us(raft) >= heartbeat.elapsed_us > 500_000
+
+
+def test_rule_15_entry_right_after_quiescence_loses_no_time() -> None:
+    raft = make_leader()
+    answer_round(raft, elapsed_us=1)
+    step(raft, Tick(now_seconds=raft.now + 60, was_quiescent=True))
+    assert stamp_us(raft) == pytest.approx(60e6, abs=5)
+
+
+def receive_entry(raft: Raft, term: int, elapsed_us: int) -> None:
+    """The leader of the term sends entry 2, which replaces that of any earlier leader."""
+    entry = EntryBatch(term=term, first_index=2, kind=EntryKind.NOOP, commands=(b"",), time=EntryTime(elapsed_us))
+    write(raft, step(raft, from_peer(AppendEntries, term=term, prev=EntryId(1, 1), batches=(entry,), commit_index=1)))
+
+
+def receive_time(raft: Raft, term: int, elapsed_us: int) -> None:
+    write(raft, step(raft, from_peer(Heartbeat, term=term, commit_index=1, round=1, elapsed_us=elapsed_us)))
+
+
+@pytest.mark.parametrize("entry_us", [1_000_000, 60_000_000])
+def test_rule_15_time_of_a_deposed_leader_is_discarded(entry_us: int) -> None:
+    """Its successor has missed that time, and grants leases from an earlier one."""
+    raft = make_raft()
+    receive_entry(raft, 2, entry_us)
+    receive_time(raft, 2, 60_000_000)
+    receive_entry(raft, 3, 2_000_000)
+    assert raft.clock.latest.elapsed_us == 2_000_000
+
+
+def test_rule_15_snapshot_discards_the_time_of_a_deposed_leader() -> None:
+    raft = make_raft()
+    receive_entry(raft, 2, 60_000_000)
+    receive_time(raft, 3, 2_000_000)
+    step(raft, Applied(index=1))
+    step(raft, offer(3, 4))
+    step(raft, SnapshotFetched(leader="2", snapshot=record(3, 4)))
+    assert raft.clock.latest.elapsed_us == 2_000_000
+
+
+def test_rule_15_heartbeat_counts_only_after_an_entry_of_its_leader() -> None:
+    raft = make_raft()
+    receive_entry(raft, 2, 1_000_000)
+    receive_time(raft, 3, 60_000_000)
+    assert raft.clock.latest.elapsed_us == 1_000_000
+    receive_entry(raft, 3, 59_000_000)
+    assert raft.clock.latest.elapsed_us == 60_000_000
 
 
 def test_rule_15_follower_measures_by_its_own_clock_and_reports_a_leap() -> None:

@@ -96,6 +96,9 @@ FOUND = {
     "commits count members with lost data": 40,
     "check-quorum counts members with lost data": 40,
     "a member with lost data stays a voter": 40,
+    # 15: no lease ends early
+    "log time catches up after a stall": 60,
+    "log time catches up with a deposed leader": 400,
     # Feeds and watches
     "a feed returns uncommitted entries": 40,
     "a feed silently skips compacted entries": 40,

@@ -22,6 +22,7 @@ numbered_clients.py  clients that repeat each write until its outcome is known; 
 feed_readers.py  consumers of feeds, which read applied entries
 lease_readers.py  workers that read under the read lease of their node, even after its end
 published_leases.py  the lease file of a server, and the check of all read leases at each commit
+claim_leases.py  the check that log time ends no lease of a lock early
 referee.py    checks every step, message and reply; counts rare situations
 register.py   the replicated state
 app_under_test.py  a user's state machine beside the replicated state

@@ -59,6 +59,7 @@ from geraft.core.reads import holds_lease
 from geraft.core.replication import holds_acknowledged
 from geraft.feeds.items import FeedPage
 from geraft.storage.base import StoredState
+from geraft.testing.simulation.claim_leases import ClaimLeases
 from geraft.testing.simulation.published_leases import PublishedLeases
 from geraft.testing.simulation.register import Cell, Registers, number_of
 from geraft.testing.simulation.world import Server
@@ -244,6 +245,7 @@ class Referee:
         self.counters: Counter[str] = Counter(dict.fromkeys(SITUATIONS, 0))
         self.history = ClusterHistory()
         self.read_leases = PublishedLeases(must_hold=leases_hold, committed_terms=self.history.committed)
+        self._claim_leases = ClaimLeases()
         self.forgetful: set[str] = set()  # servers that returned without entries they had acknowledged
         self.wrong = ""  # the server in whose app state a bit has flipped
         self._committed = 0  # the last index that any server committed
@@ -306,14 +308,15 @@ class Referee:
         self.forgetful.add(id)
 
     def time_passed(self, server: Server, batch: EntryBatch, time: EntryTime) -> None:
-        """Check the log time with which a server has applied a batch. It must be the same on all servers, and not ahead
-        of true time."""
+        """Check the log time with which a server has applied a batch. It must be the same on all servers, must not be
+        ahead of true time, and must end no lease early."""
         now, drift = server.world.now, server.world.faults.clock_drift
         if self.on_entry_time is not None and batch.last_index not in self._times:
             self.on_entry_time(time)
         for index in (batch.first_index, batch.last_index):
             first = self._times.setdefault(index, time)
             require(first == time, f"{server.id} applies entry {index} at {time}, and another server did at {first}")
+        self._claim_leases.applied(EntryId(batch.term, batch.first_index), time)
         longest = now * (1 + drift) + TIME_SLACK_SECONDS
         require(
             time.elapsed_us <= to_microseconds(longest),
@@ -359,8 +362,12 @@ class Referee:
             )
 
     def _moved(self, raft: Watched, before: tuple[Any, ...]) -> None:
-        commit_index, last_applied, _, _, durable_index, role, _, _ = before
+        commit_index, last_applied, last_entry, _, durable_index, role, _, _ = before
         raft.server.term = raft.term
+        if raft.role is Role.LEADER:
+            world = raft.server.world
+            for index in range(last_entry.index + 1, raft.log.last_entry.index + 1):
+                self._claim_leases.appended(EntryId(raft.term, index), world.now * (1 + world.faults.clock_drift))
         if raft.commit_index < commit_index:
             raise InvariantBroken(f"{raft.id}: its commit index fell from {commit_index}")
         if raft.last_applied < last_applied:
