@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -29,6 +28,7 @@ from geraft.cli.backup_files import key_option
 from geraft.cli.history import Moment, moment_in_backup
 from geraft.cli.progress import counted, progress_bar
 from geraft.cli.replay import apply_log
+from geraft.cli.restore_directory import check_unused, find_log, find_state, restoring
 from geraft.cli.serve import STORAGES, make_app_and_storage
 from geraft.cli.site_defaults import check_members
 from geraft.cli.times import TimestampParam, local_time
@@ -36,11 +36,9 @@ from geraft.client.gateway import Gateway
 from geraft.common.urls import without_secrets
 from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeFull, StorageForeign, Unreachable
-from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.storage import LOG_NAMES
-from geraft.storage.ownership import keep_owner
 from geraft.threads.native import monotonic
 
 if TYPE_CHECKING:
@@ -50,10 +48,6 @@ if TYPE_CHECKING:
     from geraft.security.tls import Tls
     from geraft.storage.base import RaftStorage
 
-RESTORING = ".restoring"
-"""Subdirectory of the data directory that holds the files until the restore is complete."""
-STATE_DIRECTORIES = ("snapshots", "databases")
-"""Directories that a node has besides its log store."""
 ANSWER_SECONDS = 3.0
 """Time after which --if-empty takes a listed member for down."""
 
@@ -131,8 +125,8 @@ def restore(
     moment that it has reached.
 
     Use the same moment, --bootstrap and --cluster-name for all nodes, then start them with geraft serve. The result is
-    a new cluster: running nodes of the old one can't join it. Nothing appears in the directory before the app has
-    loaded the state.
+    a new cluster: running nodes of the old one can't join it. The directory holds a node only once the restore is
+    complete. If the command is interrupted, repeat it.
 
     For a site, the variables GERAFT_DIRECTORY, GERAFT_MEMBERS and GERAFT_BACKUP_URL replace the options and the source.
 
@@ -155,43 +149,26 @@ def restore(
     """
     if node_id not in voters:
         raise click.UsageError(f"--bootstrap must include this node: {node_id}=HOST:PORT")
-    temporary = data_dir / RESTORING
-    was_cut_short = temporary.exists()
-    for name in (*LOG_NAMES.values(), *([] if was_cut_short else STATE_DIRECTORIES)):
-        if (data_dir / name).exists():
-            if if_empty:
-                click.echo(f"{data_dir} holds a node already: nothing to do")
-                return
-            raise Failed(f"{data_dir / name} exists: restore does not overwrite the state of a node")
+    if if_empty and find_log(data_dir):
+        click.echo(f"{data_dir} holds a node already: nothing to do")
+        return
+    if if_empty and find_state(data_dir):
+        click.echo(f"{data_dir} holds a node already, but its log is missing: nothing was restored")
+        return
+    check_unused(data_dir)
     if if_empty and (member := _running_member(node_id, voters)):
         click.echo(f"{member} runs in a cluster: nothing to do, as {node_id} joins it when started with the list")
         return
-    with moment_in_backup(source, at, key_file, log_place) as moment:
+    with (
+        restoring(data_dir, LOG_NAMES[storage]) as temporary,
+        moment_in_backup(source, at, key_file, log_place) as moment,
+    ):
         if (site := current_site()) is not None and site.is_alone and _is_assumed("voters"):
             check_members(node_id, moment.member_ids(), "the backup")
-        is_new = not data_dir.exists()
-        make_directory(data_dir)
-        if was_cut_short:  # the files moved so far are useless without the log
-            for name in STATE_DIRECTORIES:
-                shutil.rmtree(data_dir / name, ignore_errors=True)
-            shutil.rmtree(temporary)
         try:
-            keep_owner(str(data_dir / LOG_NAMES[storage]))
-            temporary.mkdir(DIRECTORY_MODE)
-            pass_on(temporary)
             _fill(temporary, source, moment, node_id, voters, cluster_name, storage, factory)
-            # The directory itself can't be renamed, as it may be the root of a volume. The log comes last: only with
-            # it does the directory hold a node.
-            for made in sorted(temporary.iterdir(), key=lambda made: made.name == LOG_NAMES[storage]):
-                made.rename(data_dir / made.name)
-            sync(data_dir)
-            temporary.rmdir()
-        except BaseException as error:
-            shutil.rmtree(temporary, ignore_errors=True)
-            if is_new:
-                with contextlib.suppress(OSError):
-                    data_dir.rmdir()
-            if isinstance(error, StorageForeign) and _is_assumed("factory"):
+        except StorageForeign as error:
+            if _is_assumed("factory"):
                 raise Failed(
                     "nothing was restored, as the backup is not of the class Structures: add --app MODULE:CLASS, or use"
                     f" `flask geraft restore` or `manage.py geraft restore` ({error})"
