@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 import pytest
+from backup_headers import full_backup, retention_after
 
 from geraft import FsspecRepository
 from geraft.admin.command import Failed
@@ -72,14 +73,14 @@ def test_backups_are_objects_of_a_bucket(url: str, monkeypatch: pytest.MonkeyPat
     assert place.names(datetime.now(UTC)) == []
     days = [datetime(2025, 12, day, 18, tzinfo=UTC) for day in (22, 23, 24)]
     for day in days:
-        assert place.put([str(day).encode()], day, day.day).startswith("s3://snapshots/backups/2025-12-")
-    assert [name[:10] for name in place.keep(2, days[2])] == ["2025-12-22"]
+        assert place.put([full_backup(day, day.day)], day, day.day).startswith("s3://snapshots/backups/2025-12-")
+    assert [name[:10] for name in retention_after(place, days[2], 24).keep(2)] == ["2025-12-22"]
     for source, at, expected in (
         ("s3://snapshots/backups", None, days[2]),
         ("s3://snapshots/backups", datetime(2025, 12, 24, 17, tzinfo=UTC), days[1]),
         (f"s3://snapshots/backups/{place.names(days[2])[0]}", None, days[1]),
     ):
         with fetched_backup(source, at) as file:
-            assert file.read_text() == str(expected)
+            assert file.read_bytes() == full_backup(expected, expected.day)
     with pytest.raises(Failed, match="has no backup of"), fetched_backup("s3://snapshots/backups", days[0]):
         pass

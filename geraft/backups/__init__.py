@@ -1,11 +1,13 @@
 """Internal. Backups below a URL, and the continuous backup that adds the log to them (docs/backups.md).
 
 settings     ContinuousBackup: where a cluster is saved, how often, and for how long
-location     BackupDirectory: the names of the files below a URL, and their expiry
+location     BackupDirectory: the names of the files below a URL
 transfers    Transfers: lists, reads, writes and deletes these files
 connections  Connections: shares the file system of a URL between threads, and reconnects
 segments     the bytes of a segment, which holds consecutive entries of the log
 claim        Claim: which full backup belongs to a cluster, and whether it may save to a URL
+joints       Stamp: whether two files have the same entry where they meet
+retention    Retention: deletes the files that a new full backup has made unnecessary
 saver        Saver: the loop that follows a cluster
 
 A site runs the Saver through node/backup_process.py. cli/history.py reads what it has saved.

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 
 from google.protobuf.message import DecodeError
 
@@ -27,17 +28,29 @@ class Claim:
 
     def __init__(self, place: BackupDirectory, history: str, key_file: str) -> None:
         self._place, self.history, self._key_file = place, history, key_file
-        self._histories: dict[tuple[str | bytes, ...], str] = {}
-        """The history of each full backup, by its name and the keys with which it was read."""
+        self._heads: dict[tuple[str | bytes, ...], tuple[pb.BackupHead | None, bool]] = {}
+        """The results of _read_head, by the name of the full backup and the keys with which it was read."""
 
     def history_of(self, name: str) -> str:
         """Return the history of a full backup; "" if it has none, is damaged, or does not fit the key."""
+        head, is_encrypted = self._read_head(name)
+        return history_of(head) if head is not None and is_encrypted == bool(self._key_file) else ""
+
+    def head_of(self, name: str) -> pb.BackupHead | None:
+        """Return the header of a full backup as head_in does; None if it is damaged, or has another key."""
+        return self._read_head(name)[0]
+
+    def _read_head(self, name: str) -> tuple[pb.BackupHead | None, bool]:
+        """Return the header, and whether the backup is encrypted."""
         keys = at_rest.keys_in(self._key_file)() if self._key_file else []
-        if (name, *keys) not in self._histories:
+        if (name, *keys) not in self._heads:
             with closing(self._place.read_in_pieces(name)) as stored:
-                pieces = at_rest.unseal(stored, lambda: keys, SEALED) if self._key_file else stored
-                self._histories[name, *keys] = history_in(pieces)
-        return self._histories[name, *keys]
+                first = next(stored, b"")
+                is_encrypted = first.startswith(at_rest.MAGIC)
+                pieces = chain([first], stored)
+                head = head_in(at_rest.unseal(pieces, lambda: keys, SEALED) if is_encrypted and keys else pieces)
+                self._heads[name, *keys] = head, is_encrypted
+        return self._heads[name, *keys]
 
     def newest_of(self, names: Sequence[str]) -> str:
         """Return the last of the full backups that is not known to be of another history; "" if there is none."""
@@ -71,6 +84,12 @@ class Claim:
 
 def history_in(pieces: Iterable[bytes]) -> str:
     """Return the history in the header of a full backup; "" if it can't be read."""
+    head = head_in(pieces)
+    return "" if head is None else history_of(head)
+
+
+def head_in(pieces: Iterable[bytes]) -> pb.BackupHead | None:
+    """Return the header of a full backup, without the sessions of clients, which may be large; None if unreadable."""
     start = b""
     with suppress(StorageCorrupt, at_rest.KeyMissing, DecodeError):
         for piece in pieces:
@@ -78,5 +97,9 @@ def history_in(pieces: Iterable[bytes]) -> str:
             if len(start) < at or not start.startswith(MAGIC):
                 break
             if len(start) >= at + (length := HEAD.unpack_from(start, len(MAGIC))[0]):
-                return history_of(pb.BackupHead.FromString(start[at : at + length]))
-    return ""
+                head = pb.BackupHead.FromString(start[at : at + length])
+                table = pb.SessionTable.FromString(head.sessions)
+                kept = pb.SessionTable(identity=table.identity, time=table.time, feature_level=table.feature_level)
+                sessions = kept.SerializeToString()
+                return pb.BackupHead(snapshot=head.snapshot, cluster_id=head.cluster_id, sessions=sessions)
+    return None

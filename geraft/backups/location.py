@@ -43,7 +43,9 @@ class Segment(NamedTuple):
 def history_of(head: pb.BackupHead) -> str:
     """Return the history to which a full backup belongs; "" for a cluster without an identity."""
     table = pb.SessionTable.FromString(head.sessions)
-    return table.identity and f"{table.identity}.{table.time.generation}"
+    # Until its first entry, a restored cluster has the generation of its original, although it lacks the sessions.
+    generation = table.time.generation + 1 if table.time.begins else table.time.generation
+    return table.identity and f"{table.identity}.{generation}"
 
 
 def order_of(history: str) -> tuple[int, str]:
@@ -90,20 +92,14 @@ class BackupDirectory:
         latest = f"{now + CLOCK_TOLERANCE:{NAMED_TIME}}"
         return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
 
-    def keep(self, count: int, now: datetime) -> list[str]:
-        """Keep the newest `count` backups, delete the others, and return the names of the deleted ones.
-
-        now: the time of the latest backup. Backups with a time in the future count as the oldest, as in names().
-
-        Deletes nothing beside a continuous backup, which needs older backups and deletes them itself.
-        """
-        deleted = [] if self.histories() else self.names(now)[:-count]
-        self._delete(deleted)
-        return deleted
+    def delete(self, name: str) -> None:
+        self._files.delete(name)
 
     def delete_unfinished(self) -> None:
         """Delete what killed processes have left of their backups."""
-        self._delete([name for name in self._files.list("") if name.endswith(TEMPORARY) and NAME.match(name)])
+        for name in self._files.list(""):
+            if name.endswith(TEMPORARY) and NAME.match(name):
+                self.delete(name)
 
     def size_of(self, name: str) -> int:
         return self._files.size_of(name)
@@ -154,27 +150,8 @@ class BackupDirectory:
     def read(self, segment: Segment) -> bytes:
         return self._files.read(segment.path, segment.size_bytes)
 
-    def expire(self, now: datetime, kept: timedelta) -> None:
-        """Delete the backups and runs that no moment within `kept` needs. now: as for keep().
-
-        At least one backup for each day stays, so that a clock which jumps ahead does not delete them all.
-        """
-        names = self.names(now)
-        base = next(
-            (name for name in reversed(names[: max(len(names) - kept.days, 0)]) if time_in(name) <= now - kept), None
-        )
-        if base is None:
-            return
-        self._delete(names[: names.index(base)])
-        for history in self.histories():
-            for run in self.runs(history):
-                if any(one.at >= time_in(base) - CLOCK_TOLERANCE for one in self.segments(history, run)):
-                    break
-                self._files.delete_directory(f"log/{history}/{run}")
-
-    def _delete(self, names: list[str]) -> None:
-        for name in names:
-            self._files.delete(name)
+    def delete_run(self, history: str, run: int) -> None:
+        self._files.delete_directory(f"log/{history}/{run}")
 
 
 def _dated(names: Iterable[str], pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:

@@ -15,13 +15,14 @@ from datetime import UTC, datetime, timedelta
 from itertools import chain
 from threading import Event, Thread
 
-from geraft.backups.claim import Claim
+from geraft.backups.claim import Claim, head_in
+from geraft.backups.joints import Stamp
 from geraft.backups.location import SEGMENTS_PER_RUN, BackupDirectory, Segment, index_in, time_in
-from geraft.backups.segments import decode_segment, encode_segment
+from geraft.backups.retention import Retention
+from geraft.backups.segments import decode_segment, encode_joint, encode_segment
 from geraft.backups.settings import ContinuousBackup
 from geraft.client.backups import SEALED
 from geraft.client.client import Client
-from geraft.core.entries import EntryBatch
 from geraft.errors import (
     AccessDenied,
     ConfigError,
@@ -171,36 +172,53 @@ class Saver:
         mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, index=self._saved_index, wall_us=self._saved_us)
         mark.error = (self._error or self._full_error)[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
         if is_due or mark != self._marked or time.monotonic() >= self._marked_at + IDLE_SECONDS:
+            # Each position is written once. A cluster that was reset since must not get that of entries which it lacks.
+            is_repeated = (mark.index, mark.wall_us) == (self._marked.index, self._marked.wall_us)
+            sent = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, error=mark.error) if is_repeated else mark
             with suppress(NothingHappened, OutcomeUnknown):  # the next call repeats it
-                self._client.ask_feed(FeedRequest(mark, of_node=False, wait_seconds=POLL_SECONDS))
+                self._client.ask_feed(FeedRequest(sent, of_node=False, wait_seconds=POLL_SECONDS))
                 self._marked = mark
                 self._marked_at = time.monotonic()
+
+    def _ask_position(self) -> int:
+        """Return the last entry that is saved according to the cluster."""
+        mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, error=self._marked.error)
+        answer = self._client.ask_feed(FeedRequest(mark, of_node=False)).mark
+        return 0 if answer is None else answer.index
+
+    def _lacks(self, stamp: Stamp) -> bool:
+        """Return whether the log has another entry at this index, or ends before it. A compacted log shows neither."""
+        page = self._read(stamp.entry.index - 1, bytes_max=1)
+        found = Stamp.find(stamp.entry.index, map(decode_batch, page.batches))
+        return page.compacted is None and (found is None or not found.matches(stamp))
 
     # Segments
 
     def _save_run(self, claim: Claim) -> None:
         after = self._find_end(claim)
         after = self._save_first_full() if after is None else after
-        run = after + 1
+        run = after.entry.index + 1
         count = 0
         checked_at = time.monotonic()
         began_while_finishing = self._finishing.is_set()
         self._mark(is_due=True)  # This entry gives the run its first segment at once, which ends an earlier error.
         while count < SEGMENTS_PER_RUN:
-            self._wait_for_entries(after)
+            self._wait_for_entries(after.entry.index)
             next_at = time.monotonic() + self._segment_seconds
             is_last = self._finishing.is_set()
             if self._segment_seconds > POLL_SECONDS and not is_last:
                 self._mark(is_due=True)  # The age of the backup is that of its last entry, so that must be a new one.
             batches = self._gather(after)
             if batches is None:
+                if count == 0 and self._lacks(after):  # Without a pause, one full backup might follow the other.
+                    raise StorageError(f"the log does not continue entry {after.entry.index} of {self._place.url}")
                 return
             if count > 0 and (count % CHECK_SEGMENTS == 0 or time.monotonic() >= checked_at + CHECK_SECONDS):
                 if not self._is_intact(claim, run, count):
                     return
                 checked_at = time.monotonic()
             if batches:
-                after = self._save_segment(claim, run, after + 1, batches)
+                after = self._save_segment(claim, run, after, batches)
                 count += 1
             if sum(map(len, batches)) < SEGMENT_BYTES:
                 if is_last:
@@ -218,34 +236,38 @@ class Saver:
             if has_news or self._finishing.wait(self._poll_seconds):
                 return
 
-    def _save_segment(self, claim: Claim, run: int, first_index: int, batches: list[bytes]) -> int:
-        """Upload the entries, report that to the cluster, and return the last index."""
-        last = decode_batch(batches[-1])
-        data = encode_segment(batches, claim.history, first_index, self._key_file)
-        self._place.put_segment(claim.history, run, first_index, last.last_index, _time_of(last), data)
+    def _save_segment(self, claim: Claim, run: int, after: Stamp, batches: list[bytes]) -> Stamp:
+        """Upload the entries, report that to the cluster, and return the last entry."""
+        first_index, last = after.entry.index + 1, Stamp.of_batch(decode_batch(batches[-1]))
+        data = encode_segment([encode_joint(after), *batches], claim.history, first_index, self._key_file)
+        self._place.put_segment(claim.history, run, first_index, last.entry.index, last.at, data)
         if self._warned:
             self._warn("the continuous backup works again")
         self._error = self._warned = ""
         self._backoff.reset()
-        self._saved_index = last.last_index
+        self._saved_index = last.entry.index
         self._saved_us = last.time.wall_us
-        self._start_full_if_due(_time_of(last), len(data))
+        self._start_full_if_due(last.at, len(data))
         self._mark()
-        return last.last_index
+        return last
 
     def _is_intact(self, claim: Claim, run: int, count: int) -> bool:
         """Return whether the full backup and the segments of the run are still there. Raises ConfigError."""
         claim.check_free()
         return bool(claim.find_full_backup()) and len(self._place.segments(claim.history, run)) == count
 
-    def _find_end(self, claim: Claim) -> int | None:
+    def _find_end(self, claim: Claim) -> Stamp | None:
         """Return the last entry that the files lead up to; None if a full backup is needed. Raises ConfigError."""
         claim.check_free()
         last = self._place.last_segment(claim.history)
         if last is None:
             return None
         full = claim.find_full_backup()
-        if gap := self._find_gap(claim, last) or ("" if full else "its full backup is gone, or has another key"):
+        head = claim.head_of(full) if full else None
+        gap = self._find_gap(claim, last)
+        end = None if gap else self._read_end(claim, last)
+        if end is None or head is None:
+            gap = gap or f"{last.path if end is None else 'its full backup'} is gone or damaged, or has another key"
             if not self._full_error:  # else this is a further attempt
                 self._warn(f"the continuous backup has a gap, and starts from a new full backup: {gap}")
             return None
@@ -253,50 +275,67 @@ class Saver:
         later_runs = sum(run > index_in(full) for run in self._place.runs(claim.history))
         if later_runs >= FULL_AFTER_RUNS and later_runs * RUN_BYTES >= self._place.size_of(full):
             self._bytes_until_full = 0
-        return last.last_index
+        if self._lacks(Stamp.of_backup(head)):  # A restore would refuse to join this backup to the next segments.
+            self._bytes_until_full = 0
+        return end
 
     def _find_gap(self, claim: Claim, last: Segment) -> str:
-        """Return why the log can't follow the segment; "" if it can. Raises ConfigError if it contradicts it."""
-        page = self._read(last.last_index - 1)
+        """Return why the log can't follow the segment; "" if it can. Raises ConfigError if it contradicts its name."""
+        page = self._read(last.last_index - 1, bytes_max=1)
         if page.compacted is not None:
-            if self._read(last.last_index).compacted is not None:
+            if self._read(last.last_index, bytes_max=1).compacted is not None:
                 return f"the log no longer has entry {last.last_index + 1}"
-        elif not page.batches or _time_of(decode_batch(page.batches[0])) != last.at:
-            raise ConfigError(
-                f"the cluster lacks entry {last.last_index} of {self._place.url}. If its directories are older copies,"
-                " restore that backup, or choose another URL"
-            )
+            if self._ask_position() != last.last_index:  # Only the position shows that this log had the saved entry.
+                return f"the log no longer has entry {last.last_index}"
+        elif not page.batches or Stamp.of_batch(decode_batch(page.batches[0])).at != last.at:
+            raise self._contradiction(last)
         run = self._place.segments(claim.history, last.run)
         if [one.first_index for one in run] != [last.run, *(one.last_index + 1 for one in run[:-1])]:
             return f"segments before entry {last.first_index} are missing"
-        stored = self._place.read(last)
-        try:
-            decode_segment(stored, claim.history, last.first_index, self._key_file)
-        except StorageError as error:
-            return str(error)
         return ""
 
-    def _gather(self, after: int) -> list[bytes] | None:
-        """Return the applied entries that follow, as encoded batches; None if the log has lost them."""
-        page = self._read(after)
-        batches, upto = list(page.batches), page.upto
-        while page.batches and sum(map(len, batches)) < SEGMENT_BYTES:
-            if (after := decode_batch(batches[-1]).last_index) >= upto:
-                break
-            page = self._read(after)
+    def _read_end(self, claim: Claim, last: Segment) -> Stamp | None:
+        """Return the segment's last entry; None if it can't be decoded. Raises ConfigError if the log has another."""
+        stored = self._place.read(last)
+        try:
+            end = Stamp.find(last.last_index, decode_segment(stored, claim.history, last.first_index, self._key_file))
+        except StorageError:
+            return None
+        if end is not None and self._lacks(end):
+            raise self._contradiction(last)
+        return end
+
+    def _contradiction(self, last: Segment) -> ConfigError:
+        return ConfigError(
+            f"the cluster lacks entry {last.last_index} of {self._place.url}. If its directories are older copies,"
+            " restore that backup, or choose another URL"
+        )
+
+    def _gather(self, after: Stamp) -> list[bytes] | None:
+        """Return the applied entries that follow, as encoded batches; None if the log does not continue that entry."""
+        batches: list[bytes] = []
+        page = self._read(after.entry.index)
+        upto = page.upto
+        while page.batches:
+            if self._lacks(after):  # The client repeats its requests, so a reset of the cluster may cause no error.
+                return None
             batches += page.batches
+            after = Stamp.of_batch(decode_batch(batches[-1]))
+            if after.entry.index >= upto or sum(map(len, batches)) >= SEGMENT_BYTES:
+                break
+            page = self._read(after.entry.index)
         return None if page.compacted is not None and not batches else batches
 
     # Full backups
 
-    def _save_first_full(self) -> int:
+    def _save_first_full(self) -> Stamp:
         """Save the full backup from which the next run starts, and return its last entry. Raises StorageError."""
         if self._full_thread is not None:
             self._full_thread.join()
-        index = self._save_full()
-        if index is None:
+        last = self._save_full()
+        if last is None:
             raise StorageError(self._full_error)
-        return index
+        return last
 
     def _start_full_if_due(self, now: datetime, size_bytes: int) -> None:
         self._bytes_until_full -= size_bytes
@@ -306,14 +345,15 @@ class Saver:
             self._full_thread = Thread(target=self._save_full, name="geraft full backup", daemon=True)
             self._full_thread.start()
 
-    def _save_full(self) -> int | None:
+    def _save_full(self) -> Stamp | None:
         """Save a full backup, and delete what has expired. Return the backup's last entry; None after an error."""
         with suppress(StorageError):  # The key may lack the right to delete, which the expiry reports.
             self._place.delete_unfinished()
         try:
             made = self._client.backup(timeout_seconds=FULL_SECONDS)
             with closing(made.pieces):
-                plain = chain([next(made.pieces)], made.pieces)  # Only a generator that has started cleans up.
+                start = next(made.pieces)  # Only a generator that has started cleans up.
+                plain = chain([start], made.pieces)
                 pieces = seal(plain, keys_in(self._key_file), SEALED) if self._key_file else plain
                 url = self._place.put(pieces, made.written_at, made.last_index)
         except GeraftError as error:
@@ -326,12 +366,13 @@ class Saver:
         self._bytes_until_full = max(FULL_AFTER_BYTES, made.size_bytes)
         self._full_error = ""
         self._full_backoff.reset()
+        head = head_in([start])
+        assert head is not None, "the client has encoded it"
+        retention = Retention(self._place, head, self._key_file)
         try:
-            self._place.expire(made.written_at, self._kept)
+            retention.expire(self._kept)
         except StorageError as error:
             self._warn(f"old backups stay: {error}")
-        return made.last_index
-
-
-def _time_of(batch: EntryBatch) -> datetime:
-    return datetime.fromtimestamp(0, UTC) + timedelta(microseconds=batch.time.wall_us)
+        if spared := retention.describe_spared():
+            self._warn(f"old backups stay: {spared}")
+        return Stamp.of_backup(head)

@@ -3,6 +3,9 @@
 A segment is MAGIC, a CRC-32, and a ReadFeedRep that has only `batches`. The checksum also covers the segment's label,
 which names its history and its first entry. An encrypted segment is sealed under that label. So a file under a wrong
 name counts as damaged.
+
+The first batch is the joint: an empty entry with the index, the term and the time of the entry before the segment.
+Releases up to 0.6.0 write no joint. They skip it when they read, as they skip each entry that they already have.
 """
 
 from __future__ import annotations
@@ -12,15 +15,23 @@ from functools import partial
 from io import BytesIO
 from zlib import crc32
 
-from geraft.core.entries import EntryBatch
+from geraft.backups.joints import Stamp
+from geraft.core.entries import EntryBatch, EntryKind
 from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.encoding import decode_batch, varint_at
+from geraft.replicated.encoding import decode_batch, encode_batch, varint_at
 from geraft.security import at_rest
 
 MAGIC = b"geraft segment 1\n"
 CHECKSUM_BYTES = 4
 PIECE_BYTES = 2**18
+
+
+def encode_joint(before: Stamp) -> bytes:
+    """Return the first batch of the segment that follows this entry."""
+    term, index = before.entry
+    joint = EntryBatch(term=term, first_index=index, kind=EntryKind.NOOP, commands=(b"",), time=before.time)
+    return encode_batch(joint)
 
 
 def encode_segment(batches: Sequence[bytes], history: str, first_index: int, key_file: str) -> bytes:
@@ -30,7 +41,7 @@ def encode_segment(batches: Sequence[bytes], history: str, first_index: int, key
 
 
 def decode_segment(stored: bytes, history: str, first_index: int, key_file: str) -> list[EntryBatch]:
-    """Return the entries. Raises StorageError, also for an unencrypted segment if there is a key."""
+    """Return the joint and the entries. Raises StorageError, also for an unencrypted segment if there is a key."""
     label = f"segment {first_index} of {history}"
     if key_file:
         stored = _decrypt(stored, key_file, label)

@@ -21,13 +21,15 @@ from geraft.admin.command import (
     make_timeout_option,
     one_line,
 )
-from geraft.backups.claim import history_in
+from geraft.backups.claim import head_in, history_in
 from geraft.backups.location import BackupDirectory
+from geraft.backups.retention import Retention
 from geraft.backups.settings import KEEP_DAYS, SEGMENT_SECONDS, ContinuousBackup
 from geraft.cli.backup_files import encrypt_backup, key_option
 from geraft.client.backups import LEADER_SECONDS, Backup
 from geraft.errors import GeraftError, NotLeader, StorageFailed
 from geraft.files import new_file
+from geraft.pb import geraft_pb2 as pb
 from geraft.storage.node_files import check_no_node_file
 
 
@@ -52,7 +54,7 @@ from geraft.storage.node_files import check_no_node_file
     type=click.IntRange(min=1),
     default=None,
     metavar="N",
-    help="Keep the newest N backups below URL and delete the others.",
+    help="Keep the newest N backups below URL, and delete this cluster's older ones.",
 )
 @click.option(
     "--every",
@@ -138,8 +140,11 @@ def backup(
     if keep_days is not None:
         raise click.UsageError("--keep-days needs --follow")
 
-    def save(write: Callable[[Backup], str]) -> Backup | None:
-        """Pass the backup to `write`, which returns its name. Return None if --if-leader prevents it."""
+    def save(write: Callable[[Backup, bytes], str]) -> pb.BackupHead | None:
+        """Pass the backup and its first piece to `write`, which returns the backup's name.
+
+        Return the header; None if --if-leader prevents the backup.
+        """
         with client_of(seeds if address is None else (address,), LEADER_SECONDS, group) as client:
             try:
                 made = client.backup(address or "", timeout_seconds, only_leader=if_leader)
@@ -149,29 +154,26 @@ def backup(
                 click.echo(f"{address} is not the leader: nothing to do")
                 return None
             with closing(made.pieces):
-                click.echo(f"{write(made)}: {_describe(made)}")
-        return made
+                head = next(made.pieces)
+                click.echo(f"{write(made, head)}: {_describe(made)}")
+        return head_in([head])
 
-    def write_file(made: Backup) -> str:
+    def write_file(made: Backup, head: bytes) -> str:
         temporary = f"{path}.{secrets.token_hex(8)}.temporary"
         with new_file(path, temporary) as descriptor, os.fdopen(descriptor, "wb", closefd=False) as out:
-            out.writelines(encrypt_backup(made.pieces, key_file))
+            out.writelines(encrypt_backup(chain([head], made.pieces), key_file))
         return destination
 
-    def upload(made: Backup) -> str:
-        head = next(made.pieces)
+    def upload(made: Backup, head: bytes) -> str:
         with suppress(StorageFailed):  # the credentials may allow only uploads
             if place.owner() not in ("", history_in([head])):  # a restore would ignore this backup
                 raise Failed(f"{place.url} holds the continuous backup of another cluster: choose another URL")
         return place.put(encrypt_backup(chain([head], made.pieces), key_file), made.written_at, made.last_index)
 
     def put() -> None:
-        made = save(upload)
-        try:
-            if made is not None and keep is not None and (deleted := place.keep(keep, made.written_at)):
-                click.echo(f"{place.url}: deleted {', '.join(deleted)}")
-        except StorageFailed as error:
-            click.echo(f"warning: old backups stay: {one_line(error)}", err=True)
+        head = save(upload)
+        if head is not None and keep is not None:
+            _delete_older(place, Retention(place, head, str(key_file or "")), keep)
 
     if "://" not in destination:
         if keep is not None or interval_seconds is not None:
@@ -198,6 +200,16 @@ def backup(
         except (Failed, GeraftError, OSError) as error:
             click.echo(f"geraft: {one_line(error) or type(error).__name__}", err=True)
         time.sleep(interval_seconds)
+
+
+def _delete_older(place: BackupDirectory, retention: Retention, keep: int) -> None:
+    try:
+        if deleted := retention.keep(keep):
+            click.echo(f"{place.url}: deleted {', '.join(deleted)}")
+    except StorageFailed as error:
+        click.echo(f"warning: old backups stay: {one_line(error)}", err=True)
+    if spared := retention.describe_spared():
+        click.echo(f"warning: old backups stay: {spared}", err=True)
 
 
 def _follow(settings: ContinuousBackup, seeds: tuple[str, ...], group: str) -> None:

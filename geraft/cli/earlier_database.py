@@ -31,8 +31,11 @@ class _OnlyDatabases(DatabasesApp):
         """Begin with the databases in the moment's snapshot, and with empty structures."""
         self.install_snapshot(None)
         with progress_bar("loading the state", moment.begin.size_bytes if moment.begin else 0) as show:
-            snapshot = decode_snapshot(counted(moment.chunks(), show))
+            chunks = counted(moment.chunks(), show)
+            snapshot = decode_snapshot(chunks)
             self._files.install(snapshot, {}, 0, None)
+            for _ in chunks:  # The snapshot of a node is verified at its end.
+                pass
         self._databases = snapshot.databases
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:

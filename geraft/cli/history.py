@@ -15,14 +15,17 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
+from zlib import crc32
 
 from geraft.admin.command import Failed
+from geraft.backups.joints import Stamp
 from geraft.backups.location import NAME, BackupDirectory, history_of
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, read_app_state, read_verified_head
 from geraft.cli.log import find_store, open_log_store, read_batches
 from geraft.cli.progress import progress_bar
-from geraft.cli.saved_log import SavedLog
+from geraft.cli.saved_log import SavedLog, WrongJoint
 from geraft.cli.times import local_time
+from geraft.cli.two_histories import describe_choices
 from geraft.common.urls import without_secrets
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
@@ -140,8 +143,12 @@ def moment_in_backup(
             place = BackupDirectory(url)
             if (history := history_of(head)) in place.histories():
                 store = stack.enter_context(_temporary_log(head.cluster_id, begin))
-                saved = SavedLog(place, history, str(key_file or ""), begin.index, written_at, at)
-                moment = _followed(moment, store, saved.copy_to(store), at)
+                key = str(key_file or "")
+                try:
+                    last_index = SavedLog(place, history, key, Stamp.of_backup(head), at).copy_to(store)
+                except WrongJoint as joint:
+                    raise Failed(describe_choices(place, history, key, fetched.name, joint.reached, at)) from None
+                moment = _followed(moment, store, last_index, at)
         yield moment
 
 
@@ -179,9 +186,18 @@ def _continued_by_node(
             f"the log in {place} has entries {state.first_index} to {state.last_entry.index}, and the backup ends at"
             f" {last.index}: use another backup, or the log of another node"
         )
-    term = state.base.term if last.index == state.base.index else next(read_batches(log, last.index, last.index)).term
-    if term != last.term:
-        raise Failed(f"{place} and the backup differ in entry {last.index}: use the log of another node")
+    if last.index > state.base.index:
+        joint = Stamp.find(last.index, read_batches(log, last.index, last.index))
+    else:
+        joint = next((Stamp.of_snapshot(one) for one in state.snapshots if one.index == last.index), None)
+    if joint is None:  # The store has only the term of that entry, which a reset node may have used twice.
+        return _in_store(place, log, state, log.snapshots_path, at)
+    assert moment.begin is not None
+    if not joint.matches(Stamp.of_snapshot(moment.begin)):
+        raise Failed(
+            f"{place} and the backup differ in entry {last.index}: use the log of another node, or leave out --log to"
+            f" restore the backup alone. For the state of that node, run `geraft recover` on a copy of {place}"
+        )
     return _followed(moment, log, state.last_entry.index, at)
 
 
@@ -213,16 +229,30 @@ def _copy_running_log(path: Path, target: Path) -> None:
 
 
 def _in_store(place: Path, log: RaftStorage, state: StoredState, snapshots_path: str, at: datetime | None) -> Moment:
-    from geraft.pages.snapshots.references import open_stored_snapshot
-
     cluster_id = state.identity.cluster_id if state.identity is not None else ""
     moments = [] if state.base.index else [Moment(cluster_id, None, partial(iter, ()), None, EntryId(0, 0), EPOCH)]
     for one in state.snapshots:
         if one.index >= state.base.index:
-            chunks = partial(open_stored_snapshot, snapshots_path, one.index)
+            chunks = partial(_read_snapshot, snapshots_path, one)
             written_at = _time_of(time_in_session_table(one.sessions).wall_us)
             moments.append(Moment(cluster_id, one, chunks, None, one.last_entry, written_at))
     if not (usable := [one for one in moments if at is None or one.at <= at]):
         reach = f"only back to {local_time(moments[0].at)}" if moments else "no earlier moment"
         raise Failed(f"the snapshots and the log in {place} reach {reach}: use another node, or a backup alone")
     return _followed(usable[-1], log, state.last_entry.index, at)
+
+
+def _read_snapshot(snapshots_path: str, record: Snapshot) -> Iterator[bytes]:
+    """Yield a node's snapshot. Raises Failed at its end if it is not the one that the log store has recorded."""
+    from geraft.pages.snapshots.references import open_stored_snapshot
+
+    size_bytes, checksum = 0, 0
+    for chunk in open_stored_snapshot(snapshots_path, record.index):
+        size_bytes += len(chunk)
+        checksum = crc32(chunk, checksum)
+        yield chunk
+    if (size_bytes, checksum) != (record.size_bytes, record.checksum):
+        raise Failed(
+            f"snapshot {record.index} in {snapshots_path} does not belong to the log beside it: use another node, or a"
+            " backup alone"
+        )

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from unittest.mock import Mock, patch
 
 import pytest
+from backup_headers import put_full, retention_after
 from click.testing import CliRunner
 from followed_site import Site
 
@@ -105,14 +106,14 @@ def test_segment_takes_one_request_each_way(url: str, bucket: StrictBucket) -> N
 
 def test_segments_that_may_not_be_deleted_are_reported(url: str, bucket: StrictBucket) -> None:
     place = BackupDirectory(url)
-    place.put([b"state"], NOW - timedelta(days=1), 20)
+    put_full(place, NOW - timedelta(days=1), 20)
     place.put_segment("identity.0", 1, 1, 9, NOW - timedelta(days=2), b"entries")
     place.put_segment("identity.0", 10, 10, 30, NOW, b"entries")
     bucket.denied.add("DELETE")
     with pytest.raises(StorageFailed, match="were not deleted"):
-        place.expire(NOW, timedelta(hours=1))
+        retention_after(place, NOW, 30).expire(timedelta(hours=1))
     bucket.denied.clear()
-    place.expire(NOW, timedelta(hours=1))
+    retention_after(place, NOW, 30).expire(timedelta(hours=1))
     assert place.runs("identity.0") == [10]
 
 
@@ -133,14 +134,14 @@ def test_only_the_cleanup_needs_the_right_to_delete(
 
 def test_scheduled_backup_succeeds_without_the_right_to_delete(url: str, bucket: StrictBucket, site: Site) -> None:
     bucket.denied.add("DELETE")
-    BackupDirectory(url).put([b"older"], NOW - timedelta(days=1), 1)
+    put_full(BackupDirectory(url), NOW - timedelta(days=1), 1, f"{site.store.node.status().identity}.0")
     done = CliRunner().invoke(main, ["backup", url, "--keep", "1", "--seeds", site.address])
     assert done.exit_code == 0
-    assert "warning: old backups stay" in done.output
+    assert "warning: old backups stay" in done.output and "can't be cleaned up" in done.output
 
 
 def test_old_s3fs_writes_the_backup_and_names_the_extra(url: str, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    BackupDirectory(url).put([b"older"], NOW - timedelta(days=1), 1)
+    put_full(BackupDirectory(url), NOW - timedelta(days=1), 1, f"{site.store.node.status().identity}.0")
     monkeypatch.setattr("s3fs.S3FileSystem._cache", {})
     monkeypatch.setattr("s3fs.S3FileSystem.rm_file", Mock(side_effect=NotImplementedError))  # as in s3fs 0.4.2
     done = CliRunner().invoke(main, ["backup", url, "--keep", "1", "--seeds", site.address])

@@ -17,6 +17,7 @@ import pytest
 pytest.importorskip("apsw", reason="the extra db installs it")
 pytest.importorskip("fsspec", reason="the extra fsspec installs it")
 
+from backup_headers import put_full, retention_after
 from followed_site import Shop, Site, run
 
 import geraft
@@ -354,9 +355,9 @@ def test_expiry_keeps_what_the_oldest_moment_needs(tmp_path: Path) -> None:
     place, now, log = BackupDirectory(str(tmp_path)), datetime.now(UTC), "identity.0"
     for days in range(10):
         at, index = now - timedelta(days=days, hours=2), 1000 - 100 * days
-        place.put([b"state"], at, index)
+        put_full(place, at, index)
         place.put_segment(log, index + 1, index + 1, index + 100, at + timedelta(hours=20), b"entries")
-    place.expire(now, timedelta(days=7))
+    retention_after(place, now, 1100).expire(timedelta(days=7))
     assert time_in(place.names(now)[0]) == now - timedelta(days=7, hours=2)
     assert place.runs(log) == list(range(301, 1002, 100))
 
@@ -364,8 +365,8 @@ def test_expiry_keeps_what_the_oldest_moment_needs(tmp_path: Path) -> None:
 def test_clock_that_jumps_ahead_deletes_one_old_backup_at_most(tmp_path: Path) -> None:
     place, now = BackupDirectory(str(tmp_path)), datetime.now(UTC)
     for index, days in enumerate((*range(-7, 1), 30)):
-        place.put([b"state"], now + timedelta(days=days), index)
-    place.expire(now + timedelta(days=30), timedelta(days=7))
+        put_full(place, now + timedelta(days=days), index)
+    retention_after(place, now + timedelta(days=30), index).expire(timedelta(days=7))
     assert len(place.names(now)) == 8
 
 

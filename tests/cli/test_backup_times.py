@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from backup_headers import put_full, retention_after
+
 from geraft.backups.location import BackupDirectory
 from geraft.cli.history import last_until
 from geraft.core.entries import EntryBatch, EntryKind, EntryTime
@@ -14,14 +16,14 @@ def test_backup_from_the_future_does_not_displace_later_ones(tmp_path: Path) -> 
     place = BackupDirectory(f"file://{tmp_path}/kept")
     now = datetime.now(UTC)
     for days, index in ((-3, 10), (3 * 365, 20), (-2, 30), (-1, 40)):
-        place.put([b"content"], now + timedelta(days=days), index)
+        put_full(place, now + timedelta(days=days), index)
     assert [name.rpartition("-")[2] for name in place.names(now)] == [
         "20.geraft",
         "10.geraft",
         "30.geraft",
         "40.geraft",
     ]
-    gone = place.keep(2, now - timedelta(days=1))
+    gone = retention_after(place, now - timedelta(days=1), 40).keep(2)
     assert [name.rpartition("-")[2] for name in gone] == ["20.geraft", "10.geraft"]
 
 
