@@ -22,6 +22,7 @@ spill       the pages and the journal of a transaction, in memory or on disk
 probe       the statement of a readiness page
 errors      the errors that sqlite3 does not have
 files       import_file and export_file: a whole database from and to a plain SQLite file
+unreported_errors  keeps a statement from committing after a collation or a window function has failed
 import_space  the check that an import fits on the disks
 migrations  migration_lock: one process at a time migrates a database
 decimals    finds and rewrites the decimals of an imported file that an older SQLite has rounded differently

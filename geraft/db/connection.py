@@ -39,11 +39,13 @@ from geraft.common.forks import never_free
 from geraft.common.mod_wsgi import check_main_interpreter
 from geraft.db import vfs
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection, callbacks
+from geraft.db.adapter.turns import in_turn
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
 from geraft.db.link import DatabaseLink, Progress, ReadConsistency
 from geraft.db.restarts import start_again
 from geraft.db.slow_writers import note_origin
 from geraft.db.state import ABANDONED, ABORTED, COMMITTED, COMMITTING, FAILED, READY, WRITING
+from geraft.db.unreported_errors import UnreportedErrors
 from geraft.db.vfs import VFS_NAME, DatabaseFile
 from geraft.db.write_lease import UNCONFIRMED, UNDURABLE, WriteLease
 from geraft.errors import ConfigError, StorageError
@@ -112,6 +114,8 @@ class Connection(SqliteConnection):
 
     _on_progress: Progress | None = None
     """Called while the pages of a large transaction are sent."""
+    _unreported: UnreportedErrors | None = None
+    """None until the program defines a collation or a window function."""
 
     def __init__(
         self,
@@ -175,7 +179,7 @@ class Connection(SqliteConnection):
     def needs_rollback(self) -> bool:
         """Whether the transaction has failed, so that each statement raises an error until a rollback. Reading this
         property does not contact the cluster."""
-        return self._state in (ABORTED, FAILED)
+        return self._state in (ABORTED, FAILED) or (self._unreported is not None and self._unreported.needs_rollback)
 
     def close(self) -> None:
         """Close the connection. An open transaction is rolled back.
@@ -195,6 +199,13 @@ class Connection(SqliteConnection):
 
     def _fetch(self, step: Callable[[], T]) -> T:
         return self._guard(self._step, step, "")
+
+    @in_turn
+    def _expect_unreported_errors(self) -> None:
+        self._check_usable()
+        if self._unreported is None:
+            self._unreported = UnreportedErrors(self._db, self._file)
+        self._on_prepared = self._unreported.on_prepared
 
     def _close(self) -> None:
         lease, self._lease = self._lease, None
@@ -280,6 +291,8 @@ class Connection(SqliteConnection):
         self._forget_schema()
         file.is_discarded = False
         file.error = file.write_error = None
+        if self._unreported is not None:
+            self._unreported.needs_rollback = False
         self._state = FAILED if self._state is ABORTED else READY
         if lease is not None:
             self._link.release(lease)
@@ -371,6 +384,8 @@ class Connection(SqliteConnection):
             self._state = READY
             self._report_failure()
             return None  # type: ignore[return-value]  # the adapter expects that
+        if self._unreported is not None:
+            self._unreported.check_statement(keyword)
         is_query = keyword in ("SELECT", "VALUES")
         if is_query and (self._file.head is None or not self._db.in_transaction):
             self._ask_for_version()  # also for SELECT 1, with which programs check their database
@@ -399,6 +414,9 @@ class Connection(SqliteConnection):
     def _step(self, step: Callable[[], T]) -> T:
         """Call `step`. If a lock, a write or the commit has failed, raise that error, whatever SQLite made of it."""
         file = self._file
+        if self._unreported is not None:
+            self._unreported.progress_handler = self._progress_handler
+            step = partial(self._unreported.run, step, self._statement.keyword, is_nested=self._statement.is_nested)
         try:
             result = step()
             if file.error is None and file.write_error is None:

@@ -122,7 +122,8 @@ class DatabaseFile(_VirtualFile):
         """The exception with which a lock or a commit has failed. SQLite may report another error instead, or none."""
         self.write_error: Exception | None = None
         """The exception with which a temporary file has failed. SQLite's rollback needs these files too, so its cache
-        may keep any part of the changes. The connection must abandon the transaction."""
+        may keep any part of the changes. The connection must abandon the transaction. unreported_errors.py sets this
+        attribute for the same purpose."""
         self.cached_token: bytes | None = None
         """The token that identifies the commit whose pages are in SQLite's cache; None if the cache is invalid."""
         self.needs_reset = False

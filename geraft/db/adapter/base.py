@@ -49,6 +49,8 @@ class BaseConnection:
     _turns: Turns = {}  # noqa: RUF012
     # The only native thread that may use the connection, or None for any.
     _thread_id: int | None = None
+    # A subclass sets this to see each statement after SQLite has prepared it, and before it runs.
+    _on_prepared: Callable[[apsw.Cursor], None] | None = None
 
     def __init__(
         self,
@@ -103,6 +105,9 @@ class BaseConnection:
     def _fetch(self, step: Callable[[], T]) -> T:
         """Call `step`, a function that fetches the next batch of rows from an open statement, and return its result."""
         return step()
+
+    def _expect_unreported_errors(self) -> None:
+        """Prepare for a collation or a window function, whose errors may not stop SQLite."""
 
     def _is_in_transaction(self) -> bool:
         return self._db.in_transaction
@@ -192,7 +197,7 @@ class BaseConnection:
             self._check_open()
 
     def _new_tracer(self) -> Tracer:
-        self._tracer = Tracer(self._trace)
+        self._tracer = Tracer(self._trace, self._on_prepared)
         return self._tracer
 
     @in_turn

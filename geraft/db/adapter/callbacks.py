@@ -44,6 +44,16 @@ def _failure(error: Exception, message: str) -> Exception:
     return apsw.SQLError(message)
 
 
+def _mark_unreported(failure: Exception) -> Exception:
+    vars(failure)["is_unreported"] = True
+    return failure
+
+
+def is_marked_unreported(error: BaseException) -> bool:
+    """Return whether the error comes from a callback after whose failure SQLite may complete the statement."""
+    return "is_unreported" in vars(error)
+
+
 def _check_result(result: Any) -> Any:
     if isinstance(result, int):
         if not -(2**63) <= result < 2**63:
@@ -113,12 +123,38 @@ class Aggregate:
         return result
 
 
+class PlainAggregate(Aggregate):
+    """One evaluation of an aggregate that is registered as a window function, but must not be used as one."""
+
+    def __init__(self, name: str, user_class: Callback) -> None:
+        super().__init__(user_class)
+        self._name = name
+
+    def inverse(self, *arguments: Any) -> None:
+        self.value()
+
+    def value(self) -> Any:
+        self._has_failed = True
+        raise apsw.SQLError(f"{self._name}() may not be used as a window function")
+
+
+class Window(Aggregate):
+    """One evaluation of a user's window class. SQLite may ignore an error of its `finalize`."""
+
+    def final(self) -> Any:
+        try:
+            return super().final()
+        except apsw.Error as failure:
+            _mark_unreported(failure)
+            raise
+
+
 def wrap_collation(compare: Callback) -> Callable[[str, str], int]:
     def call(left: str, right: str) -> int:
         try:
             order = operator.index(compare(left, right))
         except Exception as error:
-            raise _failure(error, "user-defined collation raised exception") from error
+            raise _mark_unreported(_failure(error, "user-defined collation raised exception")) from error
         return (order > 0) - (order < 0)
 
     return call
@@ -149,9 +185,10 @@ def wrap_progress_handler(handler: Callback) -> Callable[[], bool]:
 
 class Tracer:
     """APSW's execution tracer for one statement. It calls the trace callback only once, even if the statement is
-    retried."""
+    retried. It calls on_prepared before each attempt."""
 
-    def __init__(self, callback: Callback | None) -> None:
+    def __init__(self, callback: Callback | None, on_prepared: Callable[[apsw.Cursor], None] | None = None) -> None:
+        self._on_prepared = on_prepared
         self._callback = callback
         self.was_prepared = False
 
@@ -162,6 +199,8 @@ class Tracer:
                 self._callback(_expand_sql(cursor))
             except Exception as error:
                 _report(error, self._callback)
+        if self._on_prepared is not None:
+            self._on_prepared(cursor)
         return True
 
 

@@ -73,18 +73,21 @@ class SqliteConnection(BaseConnection):
         self._define(self._db.create_scalar_function, name, function, narg, flags=flags)
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callback | None) -> None:
-        factory = None if aggregate_class is None else partial(callbacks.Aggregate, aggregate_class)
+        factory = None if aggregate_class is None else partial(callbacks.PlainAggregate, name, aggregate_class)
         self._check_signature(name, n_arg)
-        self._define(self._db.create_aggregate_function, name, factory, n_arg)
+        # With create_aggregate_function, APSW would not stop the statement after an error of `finalize`.
+        self._define(self._db.create_window_function, name, factory, n_arg)
 
     def create_window_function(self, name: str, num_params: int, aggregate_class: Callback | None, /) -> None:
-        factory = None if aggregate_class is None else partial(callbacks.Aggregate, aggregate_class)
+        factory = None if aggregate_class is None else partial(callbacks.Window, aggregate_class)
         self._check_signature(name, num_params)
+        self._expect_unreported_errors()
         self._define(self._db.create_window_function, name, factory, num_params)
 
     def create_collation(self, name: str, callback: Callback | None, /) -> None:
         if callback is not None and not callable(callback):
             raise TypeError("parameter must be callable")
+        self._expect_unreported_errors()
         self._define(self._db.create_collation, name, None if callback is None else callbacks.wrap_collation(callback))
 
     def _check_signature(self, name: str, argument_count: int) -> None:
