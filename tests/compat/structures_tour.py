@@ -71,6 +71,8 @@ def use_caches(store: Structures) -> None:
     pages.incr("hits")
     pages.expire("hits", 5)
     pages.delete("/7")
+    with suppress(FeatureLevelTooLow):  # the first key was deleted after its miss, and the second one exists
+        store.cache_fill("pages", [(key, "filled", 100, 1) for key in ("/7", "hits", "/new")], 5, 3)
 
 
 def use_sets(store: Structures) -> None:

@@ -38,10 +38,10 @@ from geraft.testing.memory import MemoryCluster
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).resolve().parent
-COMMITS = {1: "614f0cd", 2: "72b142d", 3: "f8d2845", 4: "2957283", 5: "5eb6709"}
+COMMITS = {1: "614f0cd", 2: "72b142d", 3: "f8d2845", 4: "2957283", 5: "5eb6709", 6: "d450a23"}
 """The commit of the release that introduced each feature level."""
-LEVELS = {level: pytest.param(level, marks=pytest.mark.extended if level == 3 else ()) for level in COMMITS}
-"""Each level as a parameter of tests. Level 3 is left to `make test-all`, to save time in CI."""
+LEVELS = {level: pytest.param(level, marks=pytest.mark.extended if level in (3, 4) else ()) for level in COMMITS}
+"""Each level as a parameter of tests. Levels 3 and 4 are left to `make test-all`, to save time in CI."""
 
 COMMANDS = """
 import json

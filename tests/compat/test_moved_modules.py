@@ -63,7 +63,13 @@ print(count)
 @pytest.mark.slow  # exports and imports a release
 @pytest.mark.parametrize(
     ("commit", "count"),
-    [("72b142d", 17), pytest.param("f8d2845", 17, marks=pytest.mark.extended), ("2957283", 18), ("5eb6709", 18)],
+    [
+        ("72b142d", 17),
+        pytest.param("f8d2845", 17, marks=pytest.mark.extended),
+        ("2957283", 18),
+        pytest.param("5eb6709", 18, marks=pytest.mark.extended),
+        ("d450a23", 18),
+    ],
 )
 def test_release_loads_pickles_of_the_public_value_classes(
     commit: str, count: int, export: Callable[..., Path]

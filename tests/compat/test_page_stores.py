@@ -1,5 +1,5 @@
 """Nodes and workers of this release beside those of 0.3.0 and 0.4.0, whose page stores were SQLite files, and
-beside those of 0.5.0."""
+beside those of 0.5.0 and 0.6.0."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # nodes of two releases are started
 
-COMMITS = {"0.3.0": "f8d2845", "0.4.0": "2957283", "0.5.0": "5eb6709"}
+COMMITS = {"0.3.0": "f8d2845", "0.4.0": "2957283", "0.5.0": "5eb6709", "0.6.0": "d450a23"}
 CONSISTENCIES = {"0.3.0": ("linearizable", "stale"), "0.4.0": ("linearizable", "request", "stale")}
 PRESENT = "present"
 IDS = ("n1", "n2", "n3")
@@ -369,8 +369,16 @@ def test_files_that_a_present_node_has_yet_to_replace_cause_no_error(site: Site,
         check_format(site.nodes["n1"].store.node, str(tmp_path), name)
 
 
-@pytest.mark.parametrize(("of_node", "of_worker"), [(PRESENT, "0.5.0"), ("0.5.0", PRESENT)])
-def test_0_5_0_and_this_release_share_page_files(of_node: str, of_worker: str, site: Site) -> None:
+@pytest.mark.parametrize(
+    ("of_node", "of_worker"),
+    [
+        pytest.param(PRESENT, "0.5.0", marks=pytest.mark.extended),
+        pytest.param("0.5.0", PRESENT, marks=pytest.mark.extended),
+        (PRESENT, "0.6.0"),
+        ("0.6.0", PRESENT),
+    ],
+)
+def test_releases_from_0_5_0_on_share_page_files(of_node: str, of_worker: str, site: Site) -> None:
     site.members = {"n1": site.members["n1"]}
     site.start(of_node, "n1")
     node, worker = site.nodes["n1"], site.attach(of_worker)
@@ -405,3 +413,20 @@ def test_rule_33_node_ends_the_lease_that_another_release_has_left(first: str, s
     assert not worker.has_lease(path)
     wait_until("the next node shows its lease", lambda: reads_with_lease(node, "new"), 60)
     assert not reads_with_lease(worker, "new")
+
+
+@pytest.mark.linux  # elsewhere a worker asks its node for each query
+@pytest.mark.parametrize(("of_node", "of_worker"), [(PRESENT, "0.6.0"), ("0.6.0", PRESENT)])
+def test_0_6_0_and_this_release_share_the_lease_memory(of_node: str, of_worker: str, site: Site) -> None:
+    site.members = {"n1": site.members["n1"]}
+    site.start(of_node, "n1")
+    node, worker = site.nodes["n1"], site.attach(of_worker)
+    assert node.execute("CREATE TABLE t AS SELECT 'old' AS v") == []
+
+    def reads_with_lease() -> bool:
+        assert worker.execute(SELECT, consistency="lease") == [("old",)]
+        return worker.has_lease(str(site.directory / "n1" / "log.db.lease"))
+
+    wait_until("the worker has the lease", reads_with_lease, 60)
+    assert node.execute("UPDATE t SET v = 'new'") == []
+    assert worker.execute(SELECT, consistency="lease") == [("new",)]

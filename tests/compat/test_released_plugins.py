@@ -17,17 +17,19 @@ from geraft.common.time_limits import VARIABLE
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RELEASES = ("614f0cd", "72b142d", "f8d2845", "2957283", "5eb6709")
+RELEASES = ("614f0cd", "72b142d", "f8d2845", "2957283", "5eb6709", "d450a23")
 PLUGINS = ("audit", "django", "flask", "jobs", "otel", "prometheus", "web")
 IN_CI = {(RELEASES[-1], "django"), (RELEASES[-1], "flask")}
+TEST_HELPERS = {"d450a23": ["tests/undurable_commits.py"]}
+"""The files outside the plugins that their tests import."""
 REWORDED = "test_a_load_balancer_is_told_why_a_node_can_not_be_opened"
 """This test of 614f0cd looks for a path in a public message, which no longer contains paths."""
 
 
 @pytest.fixture(scope="module")
 def released(request: pytest.FixtureRequest, export: Callable[..., Path]) -> Path:
-    """The plugins of a release, and the pages that their tests read."""
-    directory = export(request.param, "plugins", "docs", "README.md", "setup.cfg")
+    """The plugins of a release, and the pages and helpers that their tests use."""
+    directory = export(request.param, "plugins", "docs", "README.md", "setup.cfg", *TEST_HELPERS.get(request.param, ()))
     for plugin in (directory / "plugins").iterdir():
         describe(plugin)
     return directory
@@ -54,7 +56,7 @@ def describe(plugin: Path) -> None:
 def test_a_released_plugin_passes_its_tests(released: Path, name: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GERAFT_")}
     plugins = [str(plugin) for plugin in (released / "plugins").iterdir()]
-    environment["PYTHONPATH"] = os.pathsep.join([*plugins, str(ROOT)])
+    environment["PYTHONPATH"] = os.pathsep.join([*plugins, str(released / "tests"), str(ROOT)])
     if name == "audit":  # its tests connect it, and a second connection lasts until the garbage collector runs
         environment["GERAFT_PLUGINS_OFF"] = "all"
     if name == "jobs":  # one of its tests passes as much time as a call has by default

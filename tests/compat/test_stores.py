@@ -21,11 +21,16 @@ from released import Export, run
 
 from geraft import FileRepository, SqliteStorage
 from geraft.common.versions import FEATURE_LEVEL
+from geraft.core.entries import EntryTime
+from geraft.errors import ConfigError
+from geraft.frameworks.own_class import check_default_class
 from geraft.pages.files.names import FileKind, data_path, find_files
 from geraft.pages.files.roots import Root, RootRecord
 from geraft.pages.snapshots.references import split_reference
+from geraft.runtime import clock_anchor
 from geraft.storage import StoredState
-from geraft.storage.lease_file import LeaseFile
+from geraft.storage.lease_file import FORMAT, HEADER, LeaseFile, clear_lease_file
+from geraft.storage.newcomer_mark import LearnerMark, NewcomerMark
 from geraft.testing.fork_server import run_script
 
 STORES = Path(__file__).parent / "stores"
@@ -77,6 +82,10 @@ def test_all_releases_that_programs_rely_on_have_stores() -> None:
         *(part for release, part in parts() if release == "2957283"),
         "three_voters",
     }
+    assert {part for release, part in parts() if release == "d450a23"} == {
+        *(part for release, part in parts() if release == "5eb6709"),
+        *("variables", "caches", "learner", "own_class"),
+    }
 
 
 def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
@@ -85,9 +94,11 @@ def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
         return []
     repetitions = {("72b142d", "cluster"), ("f8d2845", "cluster"), ("f8d2845", "groups"), ("f8d2845", "models")}
     repetitions |= {
-        ("2957283", repeated)
+        (earlier, repeated)
+        for earlier in ("2957283", "5eb6709")
         for repeated in ("cluster", "groups", "models", "outcomes", "continuous_backup", "encrypted_backup")
     }
+    repetitions |= {("5eb6709", repeated) for repeated in ("sql", "databases", "uploads")}
     return [pytest.mark.extended if (release, part) in repetitions else pytest.mark.slow]
 
 
@@ -146,10 +157,15 @@ def test_page_store_of_format_2_is_replaced_also_if_it_is_damaged(is_damaged: bo
     assert kinds_of_files(node) == {FileKind.ROOT, FileKind.DATA}
 
 
+@pytest.fixture(params=["5eb6709", "d450a23"])
+def release_of_voter(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture(params=["n1", "n2", "n3"])
-def voter(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """The directory of each of the three voters that 0.5.0 has written."""
-    unpack("5eb6709", tmp_path)
+def voter(request: pytest.FixtureRequest, release_of_voter: str, tmp_path: Path) -> Path:
+    """The directory of each of the three voters that a release has written."""
+    unpack(release_of_voter, tmp_path)
     return tmp_path / "three_voters" / request.param
 
 
@@ -201,6 +217,7 @@ def test_stored_voter_has_read_leases_in_its_log_and_its_snapshot(voter: Path) -
     assert [snapshot.configuration.has_read_leases for snapshot in state.snapshots] == [False, True]
 
 
+@pytest.mark.parametrize("release_of_voter", ["5eb6709"])
 def test_stored_lease_file_of_format_1_is_no_lease(voter: Path) -> None:
     path = voter / "log.db.lease"
     content = path.read_bytes()
@@ -209,6 +226,72 @@ def test_stored_lease_file_of_format_1_is_no_lease(voter: Path) -> None:
     assert newest_root(voter, "default").head.entry_index <= database_index <= stored_state(voter).last_entry.index
     with pytest.raises(OSError, match="names no lease memory"):
         LeaseFile(str(path))
+
+
+@pytest.mark.parametrize("release_of_voter", ["d450a23"])
+def test_stored_lease_file_of_format_2_is_no_lease_and_is_cleared_whole(voter: Path) -> None:
+    path = voter / "log.db.lease"
+    format_number, inode, token = HEADER.unpack(path.read_bytes())
+    assert format_number == FORMAT == 2 and inode > 0 and any(token)
+    if path.stat().st_ino == inode:  # the file system has used the number again
+        path = Path(shutil.copy(path, voter / "copy.lease"))
+    with pytest.raises(OSError, match="names no lease memory"):
+        LeaseFile(str(path))
+    clear_lease_file(str(path))
+    assert path.read_bytes() == bytes(36)
+
+
+def test_stored_variables_and_fills_have_the_intended_outcomes(tmp_path: Path) -> None:
+    """The logs are cut, so a node reaches these outcomes only with the variables and deletions of its snapshot."""
+    held = unpack("d450a23", tmp_path)
+    orders = [{"item": item, "is paid": item == "tea"} for item in ("tea", "rice", "rice")]
+    assert held["variables"] == {"orders": orders, "stock": {"rice": 3}, "last number": 3, "has a banner": False}
+    assert held["caches"] == {"pages": ["filled early", "filled late", "missed again"], "cleared": []}
+    for part in ("variables", "caches"):
+        state = stored_state(tmp_path / part / "n1")
+        assert 0 < state.base.index <= state.snapshots[-1].last_entry.index < state.last_entry.index
+
+
+@pytest.mark.parametrize("place", ["same boot", "later boot", "other machine"])
+def test_stored_clock_file_counts_the_downtime_on_its_machine(
+    place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unpack("d450a23", tmp_path)
+    node = tmp_path / "structures" / "n1"
+    *_, anchor_us, anchor_seconds = json.loads((node / "log.db.clock").read_text().partition(" ")[2])
+    last = EntryTime(elapsed_us=1_000_000, wall_us=0)
+    boot, machine, now_seconds, expected_us = {
+        "same boot": (b"stored boot", b"stored machine", anchor_seconds + 60, anchor_us + 60_000_000),
+        "later boot": (b"other boot", b"stored machine", 20.0, last.elapsed_us + 20_000_000),
+        "other machine": (b"other boot", b"other machine", 20.0, last.elapsed_us),
+    }[place]
+    monkeypatch.setattr(clock_anchor, "clock_identity", lambda: boot)
+    monkeypatch.setattr(clock_anchor, "machine_identity", lambda: machine)
+    with closing(SqliteStorage(str(node / "log.db"))) as storage:
+        file = clock_anchor.ClockAnchorFile(storage.clock_path, lambda _: None)
+        file.load(storage.open())
+    assert file.resumed_time(last, now_seconds, wall_us=60_000_000).elapsed_us == expected_us
+
+
+def test_stored_learner_has_its_mark_and_a_cut_log(tmp_path: Path) -> None:
+    """So only log.db.learner makes the node request the vote for which read_learner waits."""
+    unpack("d450a23", tmp_path)
+    with closing(SqliteStorage(str(tmp_path / "learner" / "n2" / "log.db"))) as storage:
+        state = storage.open()
+        assert state.identity is not None
+        index, configuration = state.configurations[-1]
+        assert index <= state.base.index and [member.id for member in configuration.learners] == ["n2"]
+        assert LearnerMark(storage, state.identity.store_id).is_set()
+        assert not NewcomerMark(storage, state.identity.store_id).is_set()
+
+
+def test_stored_mark_of_an_own_class_keeps_the_default_class_out(tmp_path: Path) -> None:
+    unpack("d450a23", tmp_path)
+    node = tmp_path / "own_class" / "n1"
+    with pytest.raises(ConfigError, match="has a class of its own"):
+        check_default_class(str(node))
+    (node / "own-class").unlink()
+    check_default_class(str(node))
 
 
 OPEN = """

@@ -137,6 +137,14 @@ def test_loss_in_the_parts_of_a_log_store_or_in_read_leases_is_noticed(lost: str
     assert differences(facts, facts - {lost}) == [lost]
 
 
+@pytest.mark.parametrize(
+    "lost", ["geraft.plugin_helpers:ignores_attached: is there", "geraft.testing.idle:wait_until_idle: is there"]
+)
+def test_loss_in_the_helpers_for_plugins_or_tests_is_noticed(lost: str) -> None:
+    facts = RELEASES["d450a23"]
+    assert differences(facts, facts - {lost}) == [lost]
+
+
 def test_a_lost_route_is_noticed() -> None:
     facts = RELEASES["614f0cd"]
     without = {fact for fact in facts if not fact.startswith("http PUT /v1/kv/{key}: ")}

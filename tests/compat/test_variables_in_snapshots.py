@@ -1,4 +1,4 @@
-"""Release 0.5.0 and this release open each other's snapshots of a class whose commands change a class attribute."""
+"""Earlier releases and this one open each other's snapshots of a class whose commands change a class attribute."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Shop({base}):
         self.orders += 1
         return self.orders
 
-config = geraft.Config(feature_level_max=5)
+config = geraft.Config(feature_level_max={level})
 with geraft.open(sys.argv[1], Shop, id="n1", members=dict(n1=sys.argv[2]), config=config) as shop:
     print(shop.with_options(timeout_seconds=60).order(), len(Shop.calls))
     shop.node.take_snapshot()
@@ -38,6 +38,13 @@ with geraft.open(sys.argv[1], Shop, id="n1", members=dict(n1=sys.argv[2]), confi
 @pytest.mark.parametrize("base", ["geraft.ReplicatedObject", "Structures"])
 def test_node_at_level_5_returns_to_release_050(tmp_path: Path, export: Export, base: str) -> None:
     earlier, present = export("5eb6709", "geraft"), Path(geraft.__file__).parent.parent
-    arguments = "-c", SHOP.format(base=base), tmp_path / "n1", *free_addresses(1)
+    arguments = "-c", SHOP.format(base=base, level=5), tmp_path / "n1", *free_addresses(1)
     outputs = [run(source, *arguments).strip() for source in (earlier, present, present, earlier)]
     assert outputs == [b"1 1", b"2 1", b"3 2", b"4 1"]
+
+
+@pytest.mark.slow
+def test_release_060_finds_the_variables_in_a_present_snapshot(tmp_path: Path, export: Export) -> None:
+    earlier, present = export("d450a23", "geraft"), Path(geraft.__file__).parent.parent
+    arguments = "-c", SHOP.format(base="Structures", level=6), tmp_path / "n1", *free_addresses(1)
+    assert [run(source, *arguments).strip() for source in (present, earlier)] == [b"1 1", b"2 2"]

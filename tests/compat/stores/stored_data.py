@@ -17,7 +17,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -723,15 +723,171 @@ def read_three_voters(directory: Path, held: Held) -> Held:
         return {**held, "voters": found}
 
 
+# Class attributes and global variables that only snapshots have -------------------------------------------------------
+
+
+def _cut_log(node: Any, write: Callable[[], object]) -> None:
+    """Make two snapshots with a write before each, so that only snapshots have the effect of all earlier entries."""
+    index = node.status().last_applied
+    for _ in range(2):
+        write()
+        node.take_snapshot()
+    wait_until(lambda: node.status().log_base_index >= index)
+
+
+def write_variables(directory: Path) -> Held:
+    from shop import Shop
+
+    import geraft.objects.carried_variables  # a release whose snapshots lack such variables ends here
+
+    shop = geraft.open(directory / "n1", Shop, id="n1", members={"n1": address(0)}, config=Config(trailing_entries=1))
+    shop.remove_banner()
+    shop.order("tea")
+    _cut_log(shop.node, lambda: shop.order("rice"))
+    shop.pay(1)
+    return shop.content()
+
+
+def read_variables(directory: Path, held: Held) -> Held:
+    from shop import Shop
+
+    import geraft
+
+    with geraft.open(directory / "n1", Shop, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as shop:
+        return shop.content()
+
+
+# Deletions from caches, and the fills that they drop ------------------------------------------------------------------
+
+FILLED_KEYS = ("filled early", "filled late", "deleted early", "deleted late", "missed again")
+"""An early event is only in the snapshots, and a late one only in the log."""
+
+
+def _fill(store: Any, name: str, keys: Iterable[str], deletion_count: int) -> None:
+    """Write the fills of a request that has missed the keys when the cluster had counted so many deletions."""
+    store.cache_fill(name, [(key, "value", 0, deletion_count) for key in keys], 0, 3)
+
+
+def _cached_keys(store: Any) -> Held:
+    return {name: sorted(store.cache(name).get_many(FILLED_KEYS)) for name in ("pages", "cleared")}
+
+
+def write_caches(directory: Path) -> Held:
+    import geraft.structures.base.deletions  # a release without fills ends here
+    from geraft.structures import Structures
+
+    config = Config(trailing_entries=1)
+    store = geraft.open(directory / "n1", Structures, id="n1", members={"n1": address(0)}, config=config)
+    _fill(store, "pages", ["filled early"], deletion_count=0)
+    store.cache("pages").delete_many(["deleted early", "missed again"])
+    store.cache("cleared").clear()
+    _cut_log(store.node, store.counter("snapshots").add)
+    store.cache("pages").delete("deleted late")
+    for name in ("pages", "cleared"):
+        _fill(store, name, ["filled late", "deleted early", "deleted late"], deletion_count=0)
+    _fill(store, "pages", ["missed again"], deletion_count=3)
+    return _cached_keys(store)
+
+
+def read_caches(directory: Path, held: Held) -> Held:
+    import geraft
+    from geraft.structures import Structures
+
+    with geraft.open(
+        directory / "n1", Structures, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS
+    ) as store:
+        return _cached_keys(store)
+
+
+# A node that has run with the setting `learner` -----------------------------------------------------------------------
+
+
+def _sqlite_node(directory: Path, id: str, **options: Any) -> RaftNode:
+    (directory / id).mkdir(exist_ok=True)
+    storage = SqliteStorage(str(directory / id / "log.db"))
+    return RaftNode(to_raft_app(KeyValueApp()), storage, id=id, config=Config(trailing_entries=1), **options)
+
+
+def write_learner(directory: Path) -> Held:
+    from geraft.storage.newcomer_mark import LearnerMark  # noqa: F401  # a release without log.db.learner ends here
+
+    voter = _sqlite_node(directory, "n1", bootstrap={"n1": address(0)}).start()
+    voter.apply(put("before", b"the learner"), TIMEOUT_SECONDS)
+    learner = _sqlite_node(directory, "n2", listen=address(1), join=[address(0)], learner=True).start()
+    wait_until(lambda: voter.cluster_info().learners)
+
+    def write() -> None:
+        index = voter.commit(put("after", b"the learner"), TIMEOUT_SECONDS)
+        wait_until(lambda: learner.status().last_applied >= index)
+
+    write()
+    _cut_log(learner, write)  # the entry that added the node would also show that it has never voted
+    return pairs_of(learner)
+
+
+def read_learner(directory: Path, held: Held) -> Held:
+    """Start the learner without its setting, and wait until it has become a voter."""
+    from geraft.testing.cluster import free_addresses
+
+    first, second = free_addresses(2)
+    dial = {address(0): first, address(1): second}
+    with (
+        _sqlite_node(directory, "n1", listen=first, dial=dial) as voter,
+        _sqlite_node(directory, "n2", listen=second, join=[first], dial=dial) as learner,
+    ):
+        voter.wait_for_leader(TIMEOUT_SECONDS)
+        wait_until(lambda: not voter.cluster_info().learners)
+        return pairs_of(learner)
+
+
+# A Flask site with a class of its own ---------------------------------------------------------------------------------
+
+
+def _site_store(directory: Path) -> Any:
+    """Open the site's node. Its class has no commands of its own, so only the file own-class reveals the class."""
+    from flask import Flask
+    from geraft_flask import Geraft
+
+    from geraft.structures import Structures
+
+    app = Flask("site")
+    app.config.update(SECRET_KEY=KEY, GERAFT_DIRECTORY=str(directory / "n1"))
+    return Geraft(app, type("SiteStore", (Structures,), {})).object
+
+
+def write_own_class(directory: Path) -> Held:
+    import geraft.frameworks.own_class  # noqa: F401  # a release without that file ends here
+
+    stock = _site_store(directory).dict("stock")
+    stock["tea"] = 5
+    return stock.copy()
+
+
+def read_own_class(directory: Path, held: Held) -> Held:
+    with _site_store(directory) as store:
+        return store.dict("stock").copy()
+
+
 PARTS = (
     *("cluster", "groups", "structures", "sql", "objects", "databases", "models"),
     *("outcomes", "uploads", "continuous_backup", "encrypted_backup", "three_voters"),
+    *("variables", "caches", "learner", "own_class"),
 )
+
+
+def _disguise_machine() -> None:
+    """Let log.db.clock name no real machine. On that machine, the stored items would age, and finally expire."""
+    with suppress(ImportError):
+        from geraft.runtime import clock_anchor
+
+        clock_anchor.clock_identity = lambda: b"stored boot"
+        clock_anchor.machine_identity = lambda: b"stored machine"
 
 
 def main() -> None:
     part, directory = sys.argv[1], Path(sys.argv[2])
     directory.mkdir(parents=True)
+    _disguise_machine()
     print(json.dumps(globals()[f"write_{part}"](directory), default=repr), flush=True)
     os._exit(0)  # leaves the content of write-ahead logs where it is
 
