@@ -320,6 +320,7 @@ class LogTruncated:
 class AlarmCause(Enum):
     LOST_DATA = "a member has lost acknowledged data"
     WALL_CLOCK = "the wall clocks are behind the date and time of the log"
+    OTHER_HISTORY = "the leader lacks committed entries, so this server must stop"
     OTHER = "other"
 
 

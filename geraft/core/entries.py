@@ -40,6 +40,18 @@ NO_ENTRY = EntryId(0, 0)
 """The position before the first entry of a log."""
 
 
+class TermMark(NamedTuple):
+    """The first entry of a term. wall_us: its Unix time, which distinguishes two leaders that used the same term."""
+
+    term: int
+    first_index: int
+    wall_us: int
+
+
+TERM_MARKS_MAX = 32
+"""Number of the last terms whose marks a server keeps."""
+
+
 def to_microseconds(seconds: float) -> int:
     """Convert to whole microseconds."""
     return int(seconds * 1_000_000)

@@ -93,6 +93,7 @@ class StateHashTally:
 
     agreed: the newest hash that a majority has reported.
     wanted: the next check, if it is needed earlier than usual.
+    start_checks: the number of early checks that each follower has caused since it connected.
     full_check_index: the index of the last full check. In a full check, each server hashes its whole state.
     suspects: the servers whose differing hashes caused that full check.
     proven_index: the index of the newest full check in which a majority agreed and a server differed.
@@ -120,6 +121,7 @@ class StateHashTally:
         "difference",
         "next_full_check_at_seconds",
         "full_check_index",
+        "start_checks",
         "suspects",
         "proven_index",
         "settled_at_seconds",
@@ -130,6 +132,7 @@ class StateHashTally:
         self._heard: dict[int, dict[str, StateHash]] = {}
         self.agreed: StateHash | None = None
         self.wanted: StateCheck | None = None
+        self.start_checks: dict[str, int] = {}
         self.full_check_index = 0
         self.suspects: set[str] = set()
         self.proven_index = self.alarmed_index = 0

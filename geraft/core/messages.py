@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from geraft.core.entries import EntryBatch, EntryId, StateHash
+from geraft.core.entries import EntryBatch, EntryId, StateHash, TermMark
 from geraft.core.frozen import frozen_dataclass
 
 
@@ -86,6 +86,7 @@ class AppendEntries(RaftMessage):
     attempt: a counter that rises each time the leader treats its messages in flight to the receiver as lost, and starts
     over.
     acknowledged: in a probe, the state that the receiver has acknowledged in this term; None if there is none.
+    term_marks: in a probe, the marks of the leader's last terms (parts/history.py).
     """
 
     prev: EntryId
@@ -93,6 +94,7 @@ class AppendEntries(RaftMessage):
     commit_index: int
     attempt: int = 1
     acknowledged: AcknowledgedState | None = None
+    term_marks: tuple[TermMark, ...] = ()
 
 
 @frozen_dataclass
@@ -171,6 +173,7 @@ class HeartbeatReply(RaftMessage):
     one.
     lease_asked_us: a request for a read lease, as the time of the sender's monotonic clock from which the lease counts.
     It is 0 if the sender wants no read lease, and then it holds none.
+    wants_state_check: whether the sender has restarted, and has not hashed its state at a new state check since.
     """
 
     round: int
@@ -186,6 +189,7 @@ class HeartbeatReply(RaftMessage):
     cannot_call: bool = False
     disk_space: tuple[int, int, int, int, int] = (0, 0, 0, 0, 0)
     lease_asked_us: int = 0
+    wants_state_check: bool = False
 
 
 @frozen_dataclass
@@ -197,10 +201,12 @@ class OfferSnapshot(RaftMessage):
 
     acknowledged: the state that the receiver has acknowledged in this term. Without this field, the snapshot could
     replace entries that the receiver has lost, and the loss would go undetected.
+    term_marks: as in AppendEntries.
     """
 
     last_entry: EntryId
     acknowledged: AcknowledgedState | None = None
+    term_marks: tuple[TermMark, ...] = ()
 
 
 @frozen_dataclass

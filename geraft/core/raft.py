@@ -254,6 +254,7 @@ class Raft(RaftState):
         if self.leadership is not None:
             replication.peer_connected(self, self.leadership, event.peer)
             transfer.peer_connected(self, self.leadership, event.peer)
+            state_checks.peer_connected(self.leadership, event.peer)
 
     def peer_disconnected(self, event: PeerDisconnected) -> None:
         self.peers.connected.discard(event.peer)

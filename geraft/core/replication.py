@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from geraft.core import leaving, read_leases, roles
 from geraft.core.effects import AlarmCause, LoadEntries, LogTruncated, ProposalAccepted, ProposalRefused, RefusalReason
-from geraft.core.entries import EntryBatch, EntryId, EntryKind, total_bytes
+from geraft.core.entries import EntryBatch, EntryId, EntryKind, TermMark, total_bytes
 from geraft.core.messages import (
     AcknowledgedState,
     AppendEntries,
@@ -175,7 +175,8 @@ def send_probe(raft: RaftState, leader: Leadership, id: str) -> None:
         return
     prev = _prev_of(raft, progress.next_index)
     progress.moved_at_seconds = raft.now
-    raft.send(id, _append_message(raft, progress, prev, (), acknowledged_by(raft, leader, id, progress)))
+    acknowledged = acknowledged_by(raft, leader, id, progress)
+    raft.send(id, _append_message(raft, progress, prev, (), acknowledged, raft.history.marks))
 
 
 def _prev_of(raft: RaftState, next_index: int) -> EntryId:
@@ -190,6 +191,7 @@ def _append_message(
     prev: EntryId,
     batches: tuple[EntryBatch, ...],
     acknowledged: AcknowledgedState | None = None,
+    term_marks: tuple[TermMark, ...] = (),
 ) -> AppendEntries:
     return AppendEntries(
         sender=raft.id,
@@ -200,6 +202,7 @@ def _append_message(
         commit_index=raft.commit_index,
         attempt=progress.attempt,
         acknowledged=acknowledged,
+        term_marks=term_marks,
     )
 
 
@@ -415,8 +418,14 @@ def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
         snapshot = raft.snapshots.damaged
     assert snapshot is not None and snapshot.index >= raft.log.base.index, "a log is cut behind a snapshot only"
     progress.await_snapshot_install(snapshot, raft.now)
-    acknowledged = acknowledged_by(raft, leader, id, progress)
-    raft.send(id, raft.message(OfferSnapshot, last_entry=snapshot.last_entry, acknowledged=acknowledged))
+    send_offer(raft, leader, id, snapshot.last_entry)
+
+
+def send_offer(raft: RaftState, leader: Leadership, id: str, last_entry: EntryId) -> None:
+    """Send the offer of the snapshot that ends at last_entry."""
+    acknowledged = acknowledged_by(raft, leader, id, leader.progress[id])
+    offer = raft.message(OfferSnapshot, last_entry=last_entry, acknowledged=acknowledged, term_marks=raft.history.marks)
+    raft.send(id, offer)
 
 
 def note_offer_refused(raft: RaftState, leader: Leadership, id: str, refused: EntryId) -> None:
@@ -441,6 +450,9 @@ def repeat_offer(raft: RaftState, leader: Leadership, id: str) -> None:
 
 def answer_append(raft: RaftState, request: AppendEntries) -> None:
     """Append the entries if the logs agree before them. Remove conflicting entries, but never committed ones (3.5)."""
+    if request.term_marks and raft.history.differs_from(request.term_marks, raft.seen_committed):
+        refuse_history(raft, request.sender)
+        return
     roles.hear_leader(raft, request.sender)
     if raft.standing.catch_up_term != request.term:
         raft.standing.catch_up_to(request.term, max(request.commit_index, request.prev.index))
@@ -455,10 +467,7 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
         raft.reply(request.sender, raft.append_reply(rejected=prev, hint=hint, attempt=request.attempt))
         return
     if _contradicts_base(raft, request):
-        raft.alarm(
-            f"{request.sender} sent entries that conflict with {log.base.term}.{log.base.index}, which is committed and"
-            " part of a snapshot here; refused: this cluster's logs differ in committed entries"
-        )
+        refuse_history(raft, request.sender)
         return
     verified = prev.index
     for batch in request.batches:
@@ -471,11 +480,8 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
             first_new = log.first_conflict(batch)
             if first_new > verified:
                 continue  # we hold all of it
-            if first_new <= raft.commit_index:
-                raft.alarm(
-                    f"{request.sender} sent an entry {batch.term}.{first_new} that conflicts with a committed one;"
-                    " refused: this cluster's logs differ in committed entries"
-                )
+            if first_new <= raft.seen_committed.index:
+                refuse_history(raft, request.sender)
                 return
             if first_new <= log.last_entry.index:
                 _truncate_to(raft, first_new - 1)
@@ -483,6 +489,15 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
         raft.append(batch)
     raft.commit_to(min(request.commit_index, verified))
     raft.send_when_durable(request.sender, raft.append_reply(match_index=verified))
+
+
+def refuse_history(raft: RaftState, leader_id: str) -> None:
+    """Report a leader whose log contradicts ours. The runtime stops this server, which may have the last copy."""
+    raft.alarm(
+        f"the log of the leader {leader_id} conflicts with the log of this node, which has seen the entries up to"
+        f" {raft.seen_committed.index} committed",
+        AlarmCause.OTHER_HISTORY,
+    )
 
 
 def _contradicts_base(raft: RaftState, request: AppendEntries) -> bool:
@@ -501,6 +516,7 @@ def _contradicts_base(raft: RaftState, request: AppendEntries) -> bool:
 def _truncate_to(raft: RaftState, index: int) -> None:
     configuration_index = raft.log.configuration_index
     raft.log.truncate_to(index)
+    raft.history.end_at(raft.log.last_entry, raft.history.marks)
     raft.writes.truncate_to(index)
     raft.emit(LogTruncated(last=raft.log.last_entry))
     if raft.log.configuration_index != configuration_index:
@@ -544,6 +560,7 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         cannot_call=raft.process.unreachable_leader == request.sender,
         disk_space=raft.process.disk_space,
         state_hashes=raft.checks.hashes,
+        wants_state_check=raft.checks.is_wanted,
         state_wanted_from=raft.last_applied + 1 if raft.app.wants_replacement else 0,
         lease_asked_us=read_leases.answer_grant(raft, request.read_lease, lacks_acknowledged=lacks_acknowledged),
     )

@@ -36,6 +36,10 @@ def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
     A snapshot at or below commit_index is normally not fetched, because we already have the same committed entries. It
     is fetched, however, if our app's state is wrong and the app has not applied the snapshot's last entry.
     """
+    if _is_of_other_history(raft, message):
+        replication.refuse_history(raft, message.sender)
+        return
+    raft.history.note_offer(message.term_marks)
     roles.hear_leader(raft, message.sender)
     if replication.detect_lost_entries(raft, message.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
@@ -49,6 +53,15 @@ def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
         return
     if raft.snapshots.start_fetch(Fetch(message.sender, wanted)):
         raft.emit(FetchSnapshot(leader=message.sender, last_entry=wanted))
+
+
+def _is_of_other_history(raft: RaftState, offer: OfferSnapshot) -> bool:
+    """Return whether the offer proves that the leader lacks an entry that we have seen committed."""
+    committed, offered = raft.seen_committed, offer.last_entry
+    if raft.history.differs_from(offer.term_marks, committed):
+        return True
+    # A leader of a release before 0.7.0 sends no marks.
+    return offered.index <= committed.index and raft.log.term_at(offered.index) not in (None, offered.term)
 
 
 def fetch_failed(raft: RaftState, failed: SnapshotFetchFailed) -> None:
@@ -116,6 +129,7 @@ def _replace_log(raft: RaftState, snapshot: Snapshot) -> None:
     first_index = raft.commit_index + 1
     raft.log.reset(snapshot)
     raft.clock.record_last_entry(snapshot.last_entry.term, None)
+    raft.history.reset_to(snapshot.last_entry)
     raft.writes.reset_to(snapshot, raft.commit_index)
     raft.commit_index = snapshot.index
     raft.configuration_changed()

@@ -32,6 +32,7 @@ from geraft.core.entries import (
     EntryKind,
     EntryTime,
     StateCheck,
+    TermMark,
 )
 from geraft.core.leadership import Leadership, TransferPauses
 from geraft.core.log import Log
@@ -42,6 +43,7 @@ from geraft.core.parts.app import AppHandOver, OwnStateChecks, StateCheckMode
 from geraft.core.parts.disk_writes import DiskWrites
 from geraft.core.parts.elections import Campaign, LeaderWatch
 from geraft.core.parts.granted_lease import GrantedLease
+from geraft.core.parts.history import History
 from geraft.core.parts.process import ProcessState
 from geraft.core.parts.read_lease import HeldReadLease
 from geraft.core.parts.snapshots import HeldSnapshots, LogCut
@@ -70,6 +72,7 @@ class RaftState:
     now_seconds: the present time, on the same clock as Tick.now_seconds.
     snapshots: the snapshots in the store's catalogue, in ascending order.
     log_time: the log time of the last entry.
+    history: the history of the log; None if it is unknown.
     applied_index: the last entry that the app has applied, if its state is newer than the last snapshot. Otherwise the
     app has the state of that snapshot.
     edited_index: as in AppCodeEdited; 0 if no earlier code of the app has applied entries.
@@ -93,6 +96,7 @@ class RaftState:
         now_seconds: float,
         snapshots: Sequence[Snapshot] = (),
         log_time: EntryTime = NO_TIME,
+        history: History | None = None,
         applied_index: int = 0,
         edited_index: int = 0,
         check_mode: StateCheckMode = StateCheckMode.NONE,
@@ -115,6 +119,7 @@ class RaftState:
         self.term = max(ballot.term, log.last_entry.term)  # a bootstrapped log starts in a term without votes
         self.voted_for = ballot.voted_for if ballot.term == self.term or ballot.voted_for == VOTING_DISABLED else ""
         self.log = log
+        self.history = history or History()
         self.writes = DiskWrites(term=self.term, last_index=log.last_entry.index)
 
         # Volatile state of every server.
@@ -125,7 +130,7 @@ class RaftState:
         self.commit_index = applied
         self.last_applied = applied
         self.app = AppHandOver(applied_index=applied, edited_index=edited_index)
-        self.checks = OwnStateChecks(check_mode)
+        self.checks = OwnStateChecks(check_mode, resumed_index=log.last_entry.index if ballot.term else 0)
         self.snapshots = HeldSnapshots(snapshots)
         self.cut = LogCut(log.base.index)
         if retention is not None:
@@ -185,6 +190,12 @@ class RaftState:
     def durable_index(self) -> int:
         """The last entry of the log that is on disk."""
         return self.writes.durable_index
+
+    @property
+    def seen_committed(self) -> EntryId:
+        """The last entry that this server has seen committed, in this run or an earlier one."""
+        index = max(self.commit_index, self.history.earlier_commit_index)
+        return EntryId(self.log.term_at(index) or 0, index)
 
     @property
     def applying(self) -> bool:
@@ -428,6 +439,8 @@ class RaftState:
 
     def append(self, batch: EntryBatch) -> None:
         """Append the batch to the log and to this step's Persist. A configuration in it is in force from now on."""
+        if batch.term != self.log.last_entry.term:
+            self.history.begin_term(TermMark(batch.term, batch.first_index, batch.time.wall_us))
         self.log.append(batch)
         self.clock.record_last_entry(batch.term, batch.time)
         self.writes.save_batch(batch)

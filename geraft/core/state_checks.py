@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 from geraft.core import advisory_checks, replication
 from geraft.core.effects import CreateSnapshot
 from geraft.core.entries import EntryKind, StateCheck, StateHash
-from geraft.core.messages import OfferSnapshot
 from geraft.core.parts.app import StateCheckMode
 from geraft.core.quorum import is_quorum
 
@@ -27,6 +26,8 @@ if TYPE_CHECKING:
 
 FULL_CHECK_INTERVAL_SECONDS = 60.0
 """The shortest time between two checks of whole states."""
+START_CHECKS_MAX = 2
+"""Number of early checks for one start of a server. Some apps can hash their state only from the second check on."""
 
 
 def record_own_hash(raft: RaftState, hashed: StateHashed) -> None:
@@ -43,6 +44,23 @@ def handle_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> 
         _record(raft, leader, reply.sender, reply.state_hashes)
     if reply.state_wanted_from:
         _offer_newer_snapshot(raft, leader, reply.sender, reply.state_wanted_from)
+    elif reply.wants_state_check or raft.checks.is_wanted:
+        _check_after_start(raft, leader, reply)
+
+
+def _check_after_start(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> None:
+    """Request an early check once the follower has caught up, because it or this leader has restarted."""
+    tally = leader.tally
+    count = tally.start_checks.get(reply.sender, 0)
+    has_caught_up = min(reply.last_applied, raft.last_applied) >= max(leader.noop_index, raft.checks.last_index)
+    if has_caught_up and count < START_CHECKS_MAX and tally.wanted is None and reply.sender in leader.progress:
+        tally.start_checks[reply.sender] = count + 1
+        tally.wanted = StateCheck(agreed=tally.agreed)
+
+
+def peer_connected(leader: Leadership, id: str) -> None:
+    """Allow further early checks for a peer, which may have restarted."""
+    leader.tally.start_checks.pop(id, None)
 
 
 def _record(raft: RaftState, leader: Leadership, id: str, hashes: tuple[StateHash, ...]) -> None:
@@ -142,8 +160,7 @@ def _offer_newer_snapshot(raft: RaftState, leader: Leadership, id: str, wanted_f
     if progress is None or raft.app.diverged:
         return
     if snapshot is not None and snapshot.index >= wanted_from:
-        acknowledged = replication.acknowledged_by(raft, leader, id, progress)
-        raft.send(id, raft.message(OfferSnapshot, last_entry=snapshot.last_entry, acknowledged=acknowledged))
+        replication.send_offer(raft, leader, id, snapshot.last_entry)
     elif raft.last_applied >= wanted_from and raft.now >= leader.next_snapshot_at_seconds:
         leader.next_snapshot_at_seconds = raft.now + raft.settings.election_timeout_seconds
         raft.emit(CreateSnapshot())

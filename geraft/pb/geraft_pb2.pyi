@@ -1197,6 +1197,7 @@ class AppendEntryReq(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     TOLD_FIELD_NUMBER: _builtins.int
+    TERM_MARKS_FIELD_NUMBER: _builtins.int
     commit_index: _builtins.int
     """The leader's commit index."""
     attempt: _builtins.int
@@ -1221,6 +1222,12 @@ class AppendEntryReq(_message.Message):
     def told(self) -> Global___Told:
         """Set in a probe and in a snapshot offer; see HeartbeatReq."""
 
+    @_builtins.property
+    def term_marks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TermMark]:
+        """Set in a probe and in a snapshot offer, from release 0.7.0 on: the last terms of the leader's log, in ascending
+        order and without a gap. They include terms whose entries the leader has compacted.
+        """
+
     def __init__(
         self,
         *,
@@ -1231,14 +1238,43 @@ class AppendEntryReq(_message.Message):
         snapshot: Global___EntryId | None = ...,
         attempt: _builtins.int = ...,
         told: Global___Told | None = ...,
+        term_marks: _abc.Iterable[Global___TermMark] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "prev", b"prev", "snapshot", b"snapshot", "told", b"told"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batches", b"batches", "commit_index", b"commit_index", "header", b"header", "prev", b"prev", "snapshot", b"snapshot", "told", b"told"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batches", b"batches", "commit_index", b"commit_index", "header", b"header", "prev", b"prev", "snapshot", b"snapshot", "term_marks", b"term_marks", "told", b"told"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AppendEntryReq: _TypeAlias = AppendEntryReq  # noqa: Y015
+
+@_typing.final
+class TermMark(_message.Message):
+    """The first entry of a term."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRY_FIELD_NUMBER: _builtins.int
+    WALL_US_FIELD_NUMBER: _builtins.int
+    wall_us: _builtins.int
+    """The entry's Unix time in microseconds, which distinguishes two leaders that have used the same term."""
+    @_builtins.property
+    def entry(self) -> Global___EntryId:
+        """The entry's term and index."""
+
+    def __init__(
+        self,
+        *,
+        entry: Global___EntryId | None = ...,
+        wall_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "wall_us", b"wall_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TermMark: _TypeAlias = TermMark  # noqa: Y015
 
 @_typing.final
 class AppendEntryRep(_message.Message):
@@ -1417,6 +1453,7 @@ class HeartbeatRep(_message.Message):
     DISK_WORKING_BYTES_FIELD_NUMBER: _builtins.int
     DISK_PLANNED_BYTES_FIELD_NUMBER: _builtins.int
     DISK_SNAPSHOT_BYTES_FIELD_NUMBER: _builtins.int
+    WANTS_STATE_CHECK_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Copied from the request."""
     last_applied: _builtins.int
@@ -1452,6 +1489,8 @@ class HeartbeatRep(_message.Message):
     """The room for the upkeep of databases: what their changes, what growth, and what other changes must leave."""
     disk_planned_bytes: _builtins.int
     disk_snapshot_bytes: _builtins.int
+    wants_state_check: _builtins.bool
+    """The sender has restarted, and has not hashed its state at a new state check since."""
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1479,10 +1518,11 @@ class HeartbeatRep(_message.Message):
         disk_working_bytes: _builtins.int = ...,
         disk_planned_bytes: _builtins.int = ...,
         disk_snapshot_bytes: _builtins.int = ...,
+        wants_state_check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_snapshot_bytes", b"disk_snapshot_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_snapshot_bytes", b"disk_snapshot_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us", "wants_state_check", b"wants_state_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,6 +9,7 @@ extension       the interface by which an application extends a node
 node_view       what an extension may use of its node
 log_io          writes and syncs the log; reads it for slow peers
 clock_anchor    lets a sole voter count the time during which its node did not run
+commit_record   stores the commit index, as evidence against a leader or a log that lacks committed entries
 disk_reserve    measures free disk space; refuses writes that would use the reserve
 space_reclaimer replaces the snapshots on a low disk, so that deleted data frees its space
 key_authorizer  enforces the access rules for keys on writes, reads and feeds

@@ -448,7 +448,7 @@ MUTATIONS = (
     Mutation(
         "committed entries may be removed",
         "replication.py",
-        "            if first_new <= raft.commit_index:",
+        "            if first_new <= raft.seen_committed.index:",
         "            if False:",
         ("test_rule_03_committed_entries_are_never_removed",),
     ),
@@ -1326,15 +1326,15 @@ MUTATIONS = (
     Mutation(
         "an offer does not carry the acknowledged state",
         "replication.py",
-        "last_entry=snapshot.last_entry, acknowledged=acknowledged))",
-        "last_entry=snapshot.last_entry))",
+        "last_entry=last_entry, acknowledged=acknowledged,",
+        "last_entry=last_entry,",
         ("test_rule_14_probes_and_offers_carry_the_acknowledged_state",),
     ),
     Mutation(
         "a probe does not carry the acknowledged state",
         "replication.py",
-        "    raft.send(id, _append_message(raft, progress, prev, (), acknowledged_by(raft, leader, id, progress)))",
-        "    raft.send(id, _append_message(raft, progress, prev, ()))",
+        "prev, (), acknowledged, raft.history.marks)",
+        "prev, (), None, raft.history.marks)",
         ("test_rule_14_probes_and_offers_carry_the_acknowledged_state",),
     ),
     Mutation(

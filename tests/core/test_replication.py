@@ -160,7 +160,7 @@ def test_committed_entries_are_never_removed() -> None:
     step(raft, append(EntryId(2, 3), commit_index=3))
     effects = step(raft, append(EntryId(1, 1), batch(3, 2), term=4))
     assert len(only(effects, Alarm)) == 1
-    assert "3.2" in only(effects, Alarm)[0].message
+    assert "entries up to 3 committed" in only(effects, Alarm)[0].message
     assert sent(effects, AppendEntriesReply) == []
     assert raft.log.last_entry == EntryId(2, 3)
 

@@ -6,6 +6,7 @@ in the modules of geraft.core. To add state, add it to the part of its topic, or
 needs belongs to Leadership.
 
     disk_writes    DiskWrites: changes that wait for the disk, and how much is durable
+    history        History: the marks of the last terms, which reveal a leader that lacks committed entries
     app            AppHandOver: the entries that the app has received; OwnStateChecks: the hashes of its state
     snapshots      HeldSnapshots: recorded snapshots, and the one that is fetched; LogCut: the progress of compaction
     elections      LeaderWatch: whether the leader is alive; Campaign: our own attempt to become the leader

@@ -96,12 +96,18 @@ class StateCheckMode(Enum):
 
 
 class OwnStateChecks:
-    """This server's side of the state checks. The leader compares the hashes of all servers in its StateHashTally."""
+    """This server's side of the state checks. The leader compares the hashes of all servers in its StateHashTally.
 
-    __slots__ = ("hash_seconds", "hashes", "last_index", "mode")
+    resumed_index: the last entry of the log with which the server has restarted; 0 at its first start.
+    """
 
-    def __init__(self, mode: StateCheckMode) -> None:
+    __slots__ = ("_resumed_index", "hash_seconds", "hashes", "is_wanted", "last_index", "mode")
+
+    def __init__(self, mode: StateCheckMode, resumed_index: int = 0) -> None:
         self.mode = mode
+        self._resumed_index = resumed_index
+        # Whether the state that the server has found on its disk is yet to be compared.
+        self.is_wanted = resumed_index > 0 and mode is StateCheckMode.BINDING
         self.last_index = 0  # the last entry with a state check; 0 if there was none since the start
         self.hashes: tuple[StateHash, ...] = ()  # of the last checks, and never of a state that was replaced
         self.hash_seconds = 0.0  # duration of the last advisory hash
@@ -110,6 +116,8 @@ class OwnStateChecks:
         """Keep a hash that the app has computed in `seconds`, for the next heartbeat replies."""
         self.hashes = append_state_hash(self.hashes, made)
         self.hash_seconds = seconds
+        if made.index > self._resumed_index:
+            self.is_wanted = False
 
     def drop_hashes(self) -> None:
         """Stop reporting the hashes, because the state is wrong or is being replaced."""

@@ -64,6 +64,7 @@ class NodeLoop:
 
     The RaftDriver passes the core's effects to their handlers.
 
+    record_commit: a function that is called at each tick to store the commit index.
     quiescence: the component that stops ticks and heartbeats while the node is idle; None if the node never quiesces.
     """
 
@@ -79,6 +80,7 @@ class NodeLoop:
         ticks: TickSchedule,
         applier: Applier,
         extension: NodeExtension,
+        record_commit: Callable[[], None],
     ) -> None:
         self.driver = driver
         self.callers = callers
@@ -93,6 +95,7 @@ class NodeLoop:
         self._ticks = ticks
         self._applier = applier
         self._extension = extension
+        self._record_commit = record_commit
         self._ticked = False  # whether the current turn had a tick
         self._quiesce_offers: dict[str, QuiesceOffer] = {}  # of the current turn, the last one of each sender
         self._swept_at = driver.clock()
@@ -200,6 +203,7 @@ class NodeLoop:
         self.calls.levels.tick()
         self.calls.lease_reads.tick()
         self._extension.on_tick()
+        self._record_commit()
         self._monitor.look()
         self._ticked = True
 

@@ -10,6 +10,7 @@ from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.core.effects import (
     Alarm,
+    AlarmCause,
     ConfigurationChanged,
     LeaderChanged,
     LeaderConfirmed,
@@ -22,6 +23,7 @@ from geraft.core.events import ProcessHealth
 from geraft.core.lease_holders import LeaseHolder
 from geraft.core.membership import Member
 from geraft.core.progress import FollowerProgress, ReplicationState
+from geraft.errors import StorageForeign
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
 from geraft.runtime.disk_reserve import DiskReserve
@@ -39,6 +41,12 @@ log = Logger(__name__)
 
 ELECTION_REASONS = ("leader_silent", "leader_gone", "no_leader", "undecided", "handed_over")
 """Reasons for which a node starts an election. Measurements explains them."""
+
+OTHER_HISTORY_ADVICE = (
+    "A member was probably started from an old disk image or copy. This node has erased nothing, and its data directory"
+    " may hold the only copy of acknowledged writes: keep it. To read its data, run geraft recover on a copy of it"
+    ' (docs/recovery.md, "A node has writes that its cluster lacks")'
+)
 
 
 class RaftSignals:
@@ -140,6 +148,9 @@ class RaftSignals:
         log.info("%s: entries after %d.%d were replaced by the leader's", self._label, *effect.last)
 
     def _alarm(self, effect: Alarm) -> None:
+        if effect.cause is AlarmCause.OTHER_HISTORY:
+            # The exception ends the node loop, so that no further message of this leader changes the log.
+            raise StorageForeign(f"{effect.message}. {OTHER_HISTORY_ADVICE}")
         self._alarms.report(effect.message)
 
 

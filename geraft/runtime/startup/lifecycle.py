@@ -4,7 +4,8 @@ The names in brackets are the hooks of the app's NodeExtension. tests/runtime/te
 
 A node starts in this order (NodeRuntime._begin):
 
-1. The log writer opens the store, and checks or initialises it.
+1. The log writer opens the store, and checks or initialises it. Before the store is created or initialised, the applier
+   looks for files that contradict it [find_files].
 2. The applier ends the read lease of an earlier process, and opens the app's files [before_restore]. It restores the
    app from its own disk, or from the newest snapshot that is readable and that the hook has not excluded.
 3. The hub creates the core, the transport and the node loop, but starts none of them.
@@ -342,6 +343,7 @@ class Lifecycle:
             # Blocks, as a logging handler of the user may have switched away from the loop in the middle of a step.
             gevent.killall(self.greenlets, block=True, timeout=timeout_seconds / 2)
             self.stop_ticks()
+            parts.commit_record.save(parts.raft, parts.identity)
             parts.lease_reads.publisher.withdraw()
             if parts.quiescence is not None:
                 parts.quiescence.end()

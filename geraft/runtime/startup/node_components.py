@@ -27,6 +27,7 @@ from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_access
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
 from geraft.runtime.clock_anchor import ClockAnchorFile
+from geraft.runtime.commit_record import CommitRecord
 from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.extension import extension_of
 from geraft.runtime.key_authorizer import KeyAuthorizer
@@ -139,7 +140,8 @@ class NodeComponents:
             traced=self._spans("log_write"),
         )
         self._anchor = ClockAnchorFile(storage.clock_path, lambda item: self.log_writer.queue.put(item))
-        self.store_opener = StoreOpener(storage, self.disk, self._anchor)
+        self.commit_record = CommitRecord(storage, lambda item: self.log_writer.queue.put(item))
+        self.store_opener = StoreOpener(storage, self.disk, self._anchor, self.commit_record)
         self.log_reader = LogReader(storage, events.put, on_crash, storage_pool)
         self.applier = applier = self.applier_kind(
             app,
@@ -219,6 +221,7 @@ class NodeComponents:
             tick_seconds=tick_seconds,
             snapshots=usable,
             log_time=self._anchor.resumed_time(max(self.store_opener.log_time, applier.time), now_seconds, wall_us),
+            history=self.commit_record.history,
             applied_index=applied_index,
             edited_index=edited_index_at_start(applied_index, applier.feed_indexes)
             if self.extension.is_editable
@@ -355,7 +358,17 @@ class NodeComponents:
 
         self.compactor = PeriodicFold(settings.compaction_interval_seconds, snapshot_manager.fold, self.clock())
         self.loop = NodeLoop(
-            driver, events, callers, calls, admin_requests, snapshots, self.monitor, ticks, applier, extension
+            driver,
+            events,
+            callers,
+            calls,
+            admin_requests,
+            snapshots,
+            self.monitor,
+            ticks,
+            applier,
+            extension,
+            record_commit=lambda: self.commit_record.save_if_due(self.raft, self.identity),
         )
         self._loop_view = LoopView(
             lambda: applier.cluster_state.sessions,

@@ -11,6 +11,7 @@ from geraft.core.parts.app import StateCheckMode
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.clock_anchor import ClockAnchorFile
+from geraft.runtime.commit_record import CommitRecord
 from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.log_io import read_log
@@ -26,10 +27,11 @@ class StoreOpener:
     log_time: the log time of the last entry when the store was opened.
     """
 
-    def __init__(self, storage: RaftStorage, disk: DiskReserve, anchor: ClockAnchorFile) -> None:
+    def __init__(self, storage: RaftStorage, disk: DiskReserve, anchor: ClockAnchorFile, commits: CommitRecord) -> None:
         self._storage = storage
         self._disk = disk
         self._anchor = anchor
+        self._commits = commits
         self.is_open = False
         self.log_time = NO_TIME
 
@@ -40,6 +42,7 @@ class StoreOpener:
         self._disk.measure()
         self.log_time = time_of_last_entry(self._storage, state)
         self._anchor.load(state)
+        self._commits.load(state)
         return state
 
     def close(self) -> None:

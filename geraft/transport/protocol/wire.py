@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import pairwise
 from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
@@ -12,7 +13,7 @@ from google.protobuf.message import Message as Record
 
 from geraft.calls.requests import Call, CallKind
 from geraft.common.versions import FEATURE_LEVEL
-from geraft.core.entries import INDEX_MAX, STATE_HASHES_MAX, EntryId, Pieces, StateHash
+from geraft.core.entries import INDEX_MAX, STATE_HASHES_MAX, TERM_MARKS_MAX, EntryId, Pieces, StateHash, TermMark
 from geraft.core.messages import (
     AcknowledgedState,
     AppendEntries,
@@ -157,6 +158,8 @@ def encode_in_pieces(
                 attempt=message.attempt,
                 told=_encode_acknowledged(message.acknowledged),
             )
+            if message.term_marks:
+                record.term_marks.extend(map(_encode_term_mark, message.term_marks))
         case AppendEntriesReply():
             record = pb.AppendEntryRep(match_index=message.match_index)
             if message.rejected is not None:
@@ -165,7 +168,9 @@ def encode_in_pieces(
                 record.attempt = message.attempt
         case OfferSnapshot():
             record = pb.AppendEntryReq(
-                snapshot=_entry_id(message.last_entry), told=_encode_acknowledged(message.acknowledged)
+                snapshot=_entry_id(message.last_entry),
+                told=_encode_acknowledged(message.acknowledged),
+                term_marks=map(_encode_term_mark, message.term_marks),
             )
         case Heartbeat():
             record = pb.HeartbeatReq(
@@ -195,6 +200,7 @@ def encode_in_pieces(
                 state_hashes=map(records.encode_state_hash, message.state_hashes),
                 state_wanted_from=message.state_wanted_from,
                 lease_asked_us=message.lease_asked_us,
+                wants_state_check=message.wants_state_check,
             )
         case RequestVote():
             record = pb.RequestVoteReq(
@@ -351,6 +357,7 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
             term=term,
             last_entry=last_entry,
             acknowledged=_decode_acknowledged(record),
+            term_marks=_checked_term_marks(record, term),
         )
     prev = checked_entry_id(record.prev)
     if prev.term > term:
@@ -384,7 +391,24 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
         commit_index=checked_index(record.commit_index),
         attempt=checked_index(record.attempt),
         acknowledged=_decode_acknowledged(record),
+        term_marks=() if batches else _checked_term_marks(record, term),
     )
+
+
+def _encode_term_mark(mark: TermMark) -> pb.TermMark:
+    return pb.TermMark(entry=pb.EntryId(term=mark.term, index=mark.first_index), wall_us=mark.wall_us)
+
+
+def _checked_term_marks(record: pb.AppendEntryReq, term: int) -> tuple[TermMark, ...]:
+    if not record.term_marks:
+        return ()
+    if len(record.term_marks) > TERM_MARKS_MAX:
+        raise BadMessage(f"{len(record.term_marks)} term marks in one message: the limit is {TERM_MARKS_MAX}")
+    marks = tuple(TermMark(*checked_entry_id(one.entry), _checked_time(one.wall_us)) for one in record.term_marks)
+    is_ascending = all(one.term < later.term and one.first_index < later.first_index for one, later in pairwise(marks))
+    if not is_ascending or marks[-1].term != term:
+        raise BadMessage(f"the term marks do not ascend to the sender's term {term}")
+    return marks
 
 
 def append_entries_reply(record: pb.AppendEntryRep) -> AppendEntriesReply:
@@ -461,6 +485,7 @@ def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
         state_hashes=_checked_hashes(record) if record.state_hashes else (),
         state_wanted_from=checked_index(record.state_wanted_from),
         lease_asked_us=_checked_time(record.lease_asked_us),
+        wants_state_check=record.wants_state_check,
         lost_data=header.forgot,
     )
 

@@ -1,0 +1,119 @@
+"""Members that were started from old copies: a follower keeps what it has seen committed, and states are compared."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from core_servers import batch, configuration, from_peer, make_leader, make_raft, only, pass_time, sent, step
+
+from geraft.core.effects import Alarm, AlarmCause, Effect, FetchSnapshot, Persist
+from geraft.core.entries import TERM_MARKS_MAX, EntryId, EntryTime, StateHash, TermMark
+from geraft.core.events import Applied, PeerConnected, SnapshotFetched, StateHashed
+from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, OfferSnapshot
+from geraft.core.parts.app import OwnStateChecks, StateCheckMode
+from geraft.core.parts.history import History
+from geraft.core.raft import Raft
+from geraft.core.snapshots import Snapshot
+
+SECOND, FOURTH = TermMark(2, 2, 2000), TermMark(4, 4, 4000)
+OTHER_HISTORIES = {
+    "a later term begins among the committed entries": (SECOND, FOURTH, TermMark(5, 5, 5000)),
+    "an earlier term reaches over them": (SECOND, TermMark(5, 30, 5000)),
+    "their term had a second leader": (SECOND, TermMark(4, 4, 4001), TermMark(5, 30, 5000)),
+    "an earlier term begins after them": (TermMark(3, 20, 3000), TermMark(5, 30, 5000)),
+}
+SAME_HISTORY = (SECOND, FOURTH, TermMark(5, 6, 5000))
+
+
+def restarted() -> Raft:
+    """A follower with six entries, of which its earlier run has seen five committed."""
+    raft = make_raft([2, 2, 4, 4, 4])
+    raft.history = History(earlier_commit_index=5)
+    raft.history.end_at(raft.log.last_entry, [SECOND, FOURTH])
+    return raft
+
+
+def causes(effects: list[Effect]) -> list[AlarmCause]:
+    return [alarm.cause for alarm in only(effects, Alarm)]
+
+
+def replacement_of(index: int) -> AppendEntries:
+    entries = replace(batch(5, index), time=EntryTime(1, 5000))
+    return from_peer(AppendEntries, term=5, prev=EntryId(4, index - 1), batches=(entries,), commit_index=0)
+
+
+def test_rule_39_restarted_follower_replaces_only_uncommitted_entries() -> None:
+    raft = restarted()
+    assert causes(step(raft, replacement_of(5))) == [AlarmCause.OTHER_HISTORY]
+    assert raft.log.last_entry == EntryId(4, 6)
+    raft = restarted()
+    assert causes(step(raft, replacement_of(6))) == []
+    assert (raft.log.last_entry, raft.history.marks) == (EntryId(5, 6), SAME_HISTORY)
+
+
+@pytest.mark.parametrize("marks", OTHER_HISTORIES.values(), ids=OTHER_HISTORIES)
+def test_rule_39_probe_and_offer_of_another_history_are_refused(marks: tuple[TermMark, ...]) -> None:
+    probe = from_peer(AppendEntries, term=5, prev=EntryId(2, 3), batches=(), commit_index=40, term_marks=marks)
+    assert causes(step(restarted(), probe)) == [AlarmCause.OTHER_HISTORY]
+    effects = step(restarted(), from_peer(OfferSnapshot, term=5, last_entry=EntryId(5, 40), term_marks=marks))
+    assert (causes(effects), only(effects, FetchSnapshot)) == ([AlarmCause.OTHER_HISTORY], [])
+
+
+def test_rule_39_offer_without_marks_is_compared_with_the_log() -> None:
+    effects = step(restarted(), from_peer(OfferSnapshot, term=5, last_entry=EntryId(5, 5)))
+    assert (causes(effects), only(effects, FetchSnapshot)) == ([AlarmCause.OTHER_HISTORY], [])
+
+
+@pytest.mark.parametrize("marks", [SAME_HISTORY, SAME_HISTORY[2:], ()])
+def test_snapshot_of_the_same_history_brings_its_marks(marks: tuple[TermMark, ...]) -> None:
+    raft, last_entry = restarted(), EntryId(5, 40)
+    step(raft, from_peer(OfferSnapshot, term=5, last_entry=last_entry, term_marks=marks))
+    snapshot = Snapshot(
+        last_entry=last_entry, configuration=configuration(), configuration_index=1, size_bytes=1, checksum=1
+    )
+    step(raft, SnapshotFetched(leader="2", snapshot=snapshot))
+    assert (raft.log.base, raft.history.marks) == (last_entry, marks)
+
+
+def test_mark_of_a_truncated_term_is_dropped() -> None:
+    raft = restarted()
+    raft.history.earlier_commit_index = 3
+    step(raft, replace(replacement_of(4), prev=EntryId(2, 3)))
+    assert raft.history.marks == (SECOND, TermMark(5, 4, 5000))
+
+
+def test_marks_are_bounded_and_have_no_gap() -> None:
+    history = History()
+    for term in range(2, 100):
+        history.begin_term(TermMark(term, term, 1))
+    assert [mark.term for mark in history.marks] == list(range(100 - TERM_MARKS_MAX, 100))
+    history.begin_term(TermMark(100, 100, 0))
+    assert history.marks == ()
+
+
+def test_rule_17_restarted_follower_asks_for_a_check_until_it_has_hashed_at_a_new_entry() -> None:
+    raft = restarted()
+    raft.checks = OwnStateChecks(StateCheckMode.BINDING, resumed_index=6)
+    for index, is_wanted in ((6, True), (7, False)):
+        step(raft, StateHashed(made=StateHash(index, b"hash")))
+        (reply,) = sent(step(raft, from_peer(Heartbeat, term=4, commit_index=0, round=index)), HeartbeatReply)
+        assert reply.wants_state_check is is_wanted
+
+
+@pytest.mark.parametrize("started", ["leader", "follower"])
+def test_rule_17_start_causes_a_bounded_number_of_checks(started: str) -> None:
+    raft = make_leader(state_check_entries=1000)
+    raft.checks = OwnStateChecks(StateCheckMode.BINDING, resumed_index=int(started == "leader"))
+
+    def is_checked(lag: int = 0) -> bool:
+        index = raft.log.last_entry.index
+        raft.commit_to(index)
+        step(raft, Applied(index=index))
+        wants = started == "follower"
+        step(raft, from_peer(HeartbeatReply, term=3, round=0, last_applied=index - lag, wants_state_check=wants))
+        return any(each.check for persist in only(pass_time(raft, 0.2), Persist) for each in persist.batches)
+
+    assert [is_checked(lag=1), is_checked(), is_checked(), is_checked()] == [False, True, True, False]
+    step(raft, PeerConnected(peer="2"))
+    assert is_checked()
