@@ -225,7 +225,7 @@ class RaftApp(ABC):
 
     def list_snapshots(self) -> Sequence[int]:
         """Return the indexes of all stored snapshots. At its start, the node deletes each of these snapshots that is
-        not recorded in its log store.
+        not recorded in its log store, unless they may belong to another log.
 
         The default returns an empty list, so snapshots that a crash has left behind are not deleted.
         """

@@ -20,11 +20,10 @@ from geraft.admin.command import Failed
 from geraft.errors import StorageLocked
 from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
 from geraft.storage import LOG_NAMES
+from geraft.storage.node_files import RESTORING
 from geraft.storage.ownership import keep_owner
 from geraft.storage.set_aside import LOG_SUFFIXES, SET_ASIDE, STATE_NAMES
 from geraft.storage.store_lock import lock_directory
-
-RESTORING = ".restoring"
 
 
 def find_log(data_dir: Path) -> Path | None:

@@ -74,5 +74,5 @@ def _check_joined(node: OpenedNode, directory: str) -> None:
     if [member.id for member in (*cluster.members, *cluster.learners)] == [node.id]:
         raise ConfigError(
             f"a database URL has founded a cluster of one node in {directory}, which can't join another one: export"
-            " its databases if you need them, and join with an empty directory"
+            " its databases if you need them, and join with another directory"
         )

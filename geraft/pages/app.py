@@ -35,7 +35,7 @@ from geraft.pages.commands import (
 from geraft.pages.deltas import PAGE_BYTES, Delta, decode_deltas
 from geraft.pages.directory import PageStores, ReadEntry
 from geraft.pages.fallback import ReadLog, StartingPointSearch
-from geraft.pages.files.names import databases_path
+from geraft.pages.files.names import FoundFile, databases_path
 from geraft.pages.files.version import Version
 from geraft.pages.snapshots.checksums import Measure, MeasuredChunks, PageMeasures
 from geraft.pages.snapshots.kept import KeptSnapshots
@@ -149,6 +149,10 @@ class DatabasesApp(TimedAppAdapter):
     def databases_directory(self) -> str:
         """The directory of the page stores. Any thread."""
         return self._files.path
+
+    def find_files(self) -> list[FoundFile]:
+        """Return the files of all page stores, without opening them."""
+        return self._files.find_files()
 
     def open_files(self, read_entry: ReadEntry) -> None:
         """Open the files before the first install_snapshot(), which may reuse those that belong to this log.

@@ -243,12 +243,23 @@ def _delete_others(directory: str, needed: set[str]) -> None:
                     os.unlink(path)
 
 
+def read_record(directory: str, name: str) -> RootRecord | None:
+    """Return the content of a database's root file, if it is intact."""
+    with storage_errors(directory):
+        return RootRecord.decode(read_root_file(store_prefix(directory, name)) or b"")
+
+
+def is_made_by(command: bytes, name: str, head: Head) -> bool:
+    """Return whether the command of a log entry is the commit that has made the database version `head`."""
+    body = command.partition(encode_request(Kind.COMMIT, name, head.token))[2]
+    return len(body) >= COMMIT_HEAD.size and COMMIT_HEAD.unpack_from(body)[0] + 1 == head.version
+
+
 def record_of_history(
     directory: str, name: str, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry
 ) -> RootRecord | None:
     """Return the content of a database's root file, if it is intact and the snapshot and the log lead to it."""
-    with storage_errors(directory):
-        record = RootRecord.decode(read_root_file(store_prefix(directory, name)) or b"")
+    record = read_record(directory, name)
     is_usable = record is not None and _is_of_history(name, record.root.head, snapshot, index, read_entry)
     return record if is_usable else None
 
@@ -257,7 +268,6 @@ def _is_of_history(name: str, head: Head, snapshot: DecodedSnapshot, index: int,
     """Return whether the database version `head` was made by a log entry after the snapshot, or is the snapshot's
     version. In the second case the snapshot must have no staged pages, which a root file lacks."""
     if head.entry_index > index:
-        body = read_entry(head.entry_index).partition(encode_request(Kind.COMMIT, name, head.token))[2]
-        return len(body) >= COMMIT_HEAD.size and COMMIT_HEAD.unpack_from(body)[0] + 1 == head.version
+        return is_made_by(read_entry(head.entry_index), name, head)
     state = snapshot.databases.get(name)
     return state is not None and head == state.head and not state.staged_count

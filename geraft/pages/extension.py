@@ -11,9 +11,13 @@ from geraft.errors import StorageError
 from geraft.objects.app import ObjectApp
 from geraft.objects.extension import ObjectExtension
 from geraft.pages.app import DatabasesApp, may_change_databases
+from geraft.pages.directory import is_made_by, read_record
 from geraft.pages.fallback import ReadLog
 from geraft.pages.file_care import FileCare
+from geraft.pages.files.names import FileKind
+from geraft.pages.state import Head
 from geraft.replicated.space_needs import SpaceNeed, UpkeepRoom
+from geraft.runtime.extension import AppFiles
 from geraft.simple import SnapshotRepository
 
 if TYPE_CHECKING:
@@ -47,6 +51,27 @@ class DatabasesExtension(ObjectExtension):
         self.may_change_files = may_change_databases
 
     # Start and stop
+
+    def find_files(self, state: StoredState, read_log: ReadLog) -> AppFiles:
+        files = self._app.find_files()
+        paths = tuple(found.path for found in files if found.kind in (FileKind.DATA, FileKind.EARLIER_FORMAT))
+        unlogged_index = 0
+        for name in {found.name for found in files if found.kind is FileKind.ROOT}:
+            record = read_record(self._app.databases_directory, name)
+            if record is not None and self._lacks_commit(state, read_log, name, record.root.head):
+                unlogged_index = max(unlogged_index, record.root.head.entry_index)
+        return AppFiles(paths, unlogged_index if paths else 0)
+
+    def _lacks_commit(self, state: StoredState, read_log: ReadLog, name: str, head: Head) -> bool:
+        """Return whether the log certainly does not lead to this version of a database."""
+        if head.entry_index > state.last_entry.index:
+            return True
+        if head.entry_index <= state.base.index or self._is_wrapped:
+            return False
+        try:
+            return not is_made_by(_read_command(state, read_log, head.entry_index), name, head)
+        except StorageError:
+            return False  # the node may never need a damaged entry that a snapshot covers
 
     def before_restore(self, state: StoredState, read_log: ReadLog) -> Mapping[int, StorageError]:
         self._app.open_files(partial(_read_command, state, read_log))

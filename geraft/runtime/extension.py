@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.app import RaftApp
 from geraft.errors import StorageCorrupt, StorageError
@@ -28,6 +28,16 @@ class AppFilesDamaged(StorageCorrupt):
     """The app's own files are damaged. A node replaces its state with that of another voter, if there is one."""
 
 
+class AppFiles(NamedTuple):
+    """The files with data that an app deletes at its start, unless the log and its snapshots lead to them.
+
+    unlogged_index: the index of an entry whose effects the files hold, although the log lacks that entry; else 0.
+    """
+
+    paths: tuple[str, ...] = ()
+    unlogged_index: int = 0
+
+
 class NodeExtension:
     """The hooks that one node calls for its app. This base class extends nothing, and serves all other apps.
 
@@ -35,6 +45,13 @@ class NodeExtension:
     """
 
     # Start and stop. On the applier's thread, unless a hook states otherwise.
+
+    def find_files(self, state: StoredState, read_log: Callable[[int, int, int], list[EntryBatch]]) -> AppFiles:
+        """Return the app's own files, and change none: the log store may not exist yet, and is then not locked.
+
+        state, read_log: as for before_restore.
+        """
+        return AppFiles()
 
     def before_restore(
         self, state: StoredState, read_log: Callable[[int, int, int], list[EntryBatch]]

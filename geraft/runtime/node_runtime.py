@@ -26,6 +26,7 @@ from geraft.runtime.services import NodeServices
 from geraft.runtime.startup.joining import ClusterJoin
 from geraft.runtime.startup.lifecycle import Lifecycle, StartDeadline
 from geraft.runtime.startup.listed_entry import ListedEntry
+from geraft.runtime.startup.log_check import LogCheck
 from geraft.runtime.startup.loopback_watch import wait_for_loopback_error
 from geraft.runtime.startup.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.startup.node_components import NodeComponents
@@ -145,11 +146,15 @@ class NodeRuntime:
         writer = parts.log_writer
         writer.start(store_threads)
         parts.log_reader.start(store_threads)
-        state: StoredState = writer.run(parts.store_opener.open, start.left(), start.too_long("opening the log store"))
-        state = self._prepare_store(state, start)
-        self._look_for_moved(state)
         parts.dispatcher.start(self._threads)  # before the applier, which may report damaged snapshots
         parts.applier.start(self._threads)
+        log_check = LogCheck(self.spec, parts, self._seeds, start)
+        log_check.check_before_open()
+        state: StoredState = writer.run(parts.store_opener.open, start.left(), start.too_long("opening the log store"))
+        log_check.check(state)
+        state = self._prepare_store(state, start)
+        self._look_for_moved(state)
+        log_check.keep_files()
         snapshot = parts.applier.run(
             lambda: parts.recover_app(state), start.left(), start.too_long("the app's install_snapshot")
         )

@@ -12,6 +12,7 @@ segment.py         the format of one of these files
 rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`
 
 snapshot_repositories.py  repositories for the snapshots of a SimpleRaftApp: memory, local files, fsspec
+spared_snapshots.py       the list of snapshots that may belong to another log, and that a node leaves in place
 file_systems.py           the kinds of fsspec file systems, and atomic uploads to them
 
 disk.py            the common part of all stores on disk, also after a failed write
@@ -21,7 +22,7 @@ store_lock.py      lock files and claims: one process per store
 identity_file.py   a copy of a store's identity, for other processes
 lease_file.py      the node's read lease, for other processes
 newcomer_mark.py   the file that marks a store whose node is not a full member yet
-set_aside.py       moves the files of an outdated store into a subdirectory
+set_aside.py       keeps an outdated store, or the files of another log, in a subdirectory
 transitions.py     the effect of each operation on the state of a store
 state_encoding.py  that state as protobuf
 write_numbers.py   numbers in a write-ahead log, which reveal lost writes

@@ -22,9 +22,13 @@ from geraft.storage.store_lock import FileLock, claim, lock_directory, lock_igno
 
 log = Logger(__name__)
 
+REPLACEMENT_ADVICE: Final = (
+    "keep the node's other files, and restore a backup. Only if the other voters have a leader, remove the node from"
+    " the cluster instead, and add it again with a new directory"
+)
 RESTORE_ADVICE: Final = (
-    "Restore the file, or remove the node from the cluster and add it again with an empty store."
-    " Do not just start it without this file: it may vote twice in one term"
+    f"Restore the file. If it is lost, {REPLACEMENT_ADVICE}."
+    " Do not just start the node without this file: it may vote twice in one term"
 )
 
 NO_DESCRIPTOR_ADVICE: Final = "Raise the limit of open files (ulimit -n), or close what uses them up"

@@ -29,6 +29,7 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
     StorageCorrupt,
+    StorageError,
     StorageFailed,
     StorageForeign,
 )
@@ -203,7 +204,9 @@ class FileStorage(DiskStorage):
             create_segment(self.path, 1, os.urandom(16), pb.Step(state=encode_state(EMPTY_STATE)))
             sequences = [1]
         view = self._load_last(sequences[-1])
-        self._remove(set(sequences) - view.sequences)
+        unused = set(sequences) - view.sequences
+        self._check_same_log(unused, view.segment)
+        self._remove(unused)
         for name in os.listdir(self.path):
             if name.endswith(".log.new"):
                 os.unlink(os.path.join(self.path, name))
@@ -336,6 +339,19 @@ class FileStorage(DiskStorage):
         )
         self._remove(view.sequences - self._view.sequences)
         return self._view
+
+    def _check_same_log(self, sequences: set[int], last: Segment) -> None:
+        """Raise StorageForeign if a segment belongs to another log, whose entries only seem to be unused."""
+        for sequence in sorted(sequences):
+            try:
+                segment = open_segment(self.path, sequence)
+            except StorageError:
+                continue  # no log can use a file without a valid header
+            if segment.log_id != last.log_id:
+                raise StorageForeign(
+                    f"{segment.path} belongs to another log than {last.path}: move the files of the wrong log away",
+                    path=segment.path,
+                )
 
     def _remove(self, sequences: set[int]) -> None:
         """Delete segments without live entries. If that fails, the next open deletes them."""

@@ -98,12 +98,21 @@ TRAILER = struct.Struct(">QI")
 """End of a snapshot file: length of the snapshot in bytes, and its CRC-32."""
 
 
+def snapshot_files(directory: str) -> dict[int, str]:
+    """Return the paths of the snapshots that a repository has stored in a local directory, by index. Changes nothing.
+
+    directory: "" if there is none.
+    """
+    paths = Path(directory).glob("snapshot-" + "[0-9]" * 20) if os.path.isdir(directory) else ()
+    return {int(path.name.rpartition("-")[2]): str(path) for path in paths}
+
+
 class FileRepository(SnapshotRepository):
     """Stores each snapshot in a file of its own in one directory, which it creates if necessary.
 
     A file is written under a temporary name, synced and renamed, and then its directory is synced. So a crash leaves at
     most a temporary file, which the next node that starts with the directory deletes.
-    directory: the directory for the snapshots. Do not share it between nodes: at its start, a node deletes every
+    directory: the directory for the snapshots. Do not share it between nodes: at its start, a node removes every
     snapshot there that is not recorded in its own log store.
     """
 

@@ -12,7 +12,9 @@ import pytest
 from cli_processes import run_here
 
 import geraft
-from geraft.cli.restore_directory import RESTORING, restoring
+from geraft.cli.restore_directory import restoring
+from geraft.errors import StorageForeign
+from geraft.storage.node_files import RESTORING
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
@@ -92,7 +94,8 @@ def test_rule_30_killed_restore_can_be_repeated(
 ) -> None:
     command = [sys.executable, "-c", KILLED, str(tmp_path / name), str(int(kill)), *restore, str(tmp_path)]
     assert subprocess.run(command, timeout=120, check=False).returncode != 0
-    assert (tmp_path / RESTORING).exists()
+    with pytest.raises(StorageForeign, match="run geraft restore again"):
+        orders_in(tmp_path, address)
     assert run_here("restore", os.devnull, *restore[2:], str(tmp_path)).returncode == 1
     assert (tmp_path / RESTORING).exists(), "a repetition that fails must leave the mark"
     assert run_here(*restore, str(tmp_path)).returncode == 0

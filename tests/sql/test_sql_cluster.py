@@ -206,6 +206,9 @@ def test_database_is_backed_up_restored_and_recovered(one_node: Database, tmp_pa
     with geraft.open(place, Database, id="n1") as again:
         assert again.with_options(timeout_seconds=60.0).query("select count(*) as n from t") == [{"n": 102}]
     (place / "log.db").unlink()
+    with pytest.raises(StorageForeign, match="data of an earlier log"):
+        geraft.open(place, Database, id="n1", members={"n1": address})
+    (place / "snapshots").rename(tmp_path / "moved")
     with pytest.raises(StorageForeign, match="comes from another log"):
         geraft.open(place, Database, id="n1", members={"n1": address})
 

@@ -226,7 +226,7 @@ def test_flipped_bit_is_reported_and_never_returned_as_data(tmp_path: Path, kind
             except StorageCorrupt as error:
                 hits += 1
                 assert str(tmp_path.with_name("copy") / NAMES[kind]) in str(error)
-                assert "add it again with an empty store" in str(error)
+                assert "Only if the other voters have" in str(error)
             else:  # unused bytes, such as those of a row that was overwritten
                 assert state.ballot == Ballot(5, "voted-for-n2")
                 assert state.identity == Identity("cluster-of-mine", "n1", "store-of-mine")

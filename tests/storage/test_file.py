@@ -181,7 +181,7 @@ def test_open_reads_only_the_last_segment(tmp_path: Path) -> None:
         file.write(b"damaged!")
     assert storage.open().last_entry == EntryId(1, 102)
     assert entry_ids(storage.read(60, 102, UNLIMITED)) == [(1, index) for index in range(60, 103)]
-    with pytest.raises(StorageCorrupt, match=rf"{early.name} is damaged at byte \d+.*add it again with an empty store"):
+    with pytest.raises(StorageCorrupt, match=rf"{early.name} is damaged at byte \d+.*Only if the other voters have"):
         storage.read(1, 102, UNLIMITED)
     storage.close()
 

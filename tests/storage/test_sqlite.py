@@ -224,7 +224,7 @@ def test_open_does_not_read_the_whole_log(tmp_path: Path) -> None:
         file.write(b"damaged!")
     assert storage.open().last_entry == EntryId(1, 202)
     assert len(storage.read(1, 50, UNLIMITED)) == 50
-    with pytest.raises(StorageCorrupt, match=r"n1\.db.*add it again with an empty store"):
+    with pytest.raises(StorageCorrupt, match=r"n1\.db.*Only if the other voters have"):
         storage.read(1, 202, UNLIMITED)
     storage.close()
 

@@ -54,9 +54,16 @@ class AppDisk:
         self._label = label
         self._store_id = ""
         self._opened = False
+        self._records: Mapping[str, bytes] = {}  # from open_app() until open() has used them
         self._batch: EntryBatch | None = None  # the batch that is being applied
         self._previous_batch: EntryBatch | None = None
         self._after_commit: Callable[[int], None] | None = None
+
+    def open_app(self) -> None:
+        """Open the app, unless it is open."""
+        if not self._opened:
+            self._opened = True
+            self._records = self._app.open()
 
     def open(self, state: StoredState) -> AppDiskState | None:
         """Return the state on the app's disk if the node can resume from it; None if the app needs a snapshot or the
@@ -68,8 +75,8 @@ class AppDisk:
         """
         assert state.identity is not None
         self._store_id = state.identity.store_id
-        self._opened = True
-        records = self._app.open()
+        self.open_app()
+        records, self._records = self._records, {}
         if POSITION not in records:
             return None
         position = _decoded(records)
@@ -77,14 +84,14 @@ class AppDisk:
         if position.store_id != self._store_id:
             raise StorageForeign(
                 f"the app's own state, up to entry {reached.index}, comes from another log than this node's: restore"
-                " the log that belongs to the state, or remove the state so that it is rebuilt from this node's log and"
-                " snapshots"
+                " the log that belongs to the state, which may be the only copy of your data. To rebuild the state from"
+                " this node's log and snapshots instead, move it away and keep it"
             )
         held = Log(base=state.base, last_entry=state.last_entry, terms=state.terms, configurations=state.configurations)
         if reached.index > held.last_entry.index and held.configuration.voter_ids == {state.identity.node_id}:
             raise StorageCorrupt(
                 f"the app's own state reaches entry {reached.index}, but the log ends at {held.last_entry.index}, and"
-                " no other voter has the rest: restore the complete log, or remove the app's state to continue"
+                " no other voter has the rest: restore the complete log, or move the app's state away to continue"
                 " without the lost entries"
             )
         why_not = _why_log_does_not_continue(reached, held, state)

@@ -260,6 +260,11 @@ class Applier(WorkerThread):
         self._pauses.start(threads)
         super().start(threads, queue)
 
+    def open_app_disk(self) -> None:
+        """Open an app that has a disk of its own, so that it can list its snapshots. On the applier's thread."""
+        if self._app_disk is not None:
+            self._app_disk.open_app()
+
     def resume_from_app_disk(self, state: StoredState) -> bool:
         """Resume from the state on the app's own disk. Return False if there is no state that fits this log.
 

@@ -17,6 +17,7 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageForeign
 from geraft.runtime.extension import NodeExtension
 from geraft.storage.base import StoredState
+from geraft.storage.disk import REPLACEMENT_ADVICE
 from geraft.threads.native import native_lock, start_native_thread
 from geraft.threads.queues import CooperativeLock
 from geraft.threads.yield_timer import YieldTimer
@@ -39,6 +40,7 @@ class SnapshotCatalogue:
     failed: a callback that is called for each snapshot that is unreadable at the start.
     damaged: the errors of unreadable snapshots, by index.
     unrecorded: the indexes of new snapshots that the store is about to record.
+    spared: the indexes of stored snapshots that may belong to another log, and must not be deleted.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class SnapshotCatalogue:
         self._in_use: Counter[int] = Counter()
         self._forgetting: set[int] = set()
         self.unrecorded: set[int] = set()
+        self.spared: set[int] = set()
         self._arriving: Counter[int] = Counter()  # number of fetches by index that may yet be recorded
         self._distrusted = range(0)  # indexes at which the app's state may have differed from the majority's
         self._deletion = CooperativeLock()  # held while a snapshot is deleted, so that no fetch writes in its place
@@ -157,6 +160,7 @@ class SnapshotCatalogue:
             self._recorded[snapshot.index] = snapshot
             self.damaged.pop(snapshot.index, None)
             self.unrecorded.discard(snapshot.index)
+            self.spared.discard(snapshot.index)
             self._end_arrival(snapshot.index)
             distrusted = self._distrusted
         if snapshot.index in distrusted:
@@ -188,6 +192,8 @@ class SnapshotCatalogue:
         with self._deletion:
             with self._guard:
                 if index in self._recorded or index in self._forgetting or self._may_be_recorded(index):
+                    return
+                if index in self.spared:
                     return
             try:
                 self._app.delete_snapshot(index)
@@ -326,8 +332,7 @@ class SnapshotCatalogue:
                 reasons = "; ".join(self.damaged.values()) or "the catalogue has none"
                 raise StorageCorrupt(
                     f"the log begins after entry {state.base.index}, and no readable snapshot reaches that entry"
-                    f" ({reasons}). Restore the files of the snapshots, or remove the node from the cluster and add it"
-                    " again with an empty store"
+                    f" ({reasons}). Restore the files of the snapshots. If they are lost, {REPLACEMENT_ADVICE}"
                 )
             self._app.install_snapshot(None)
         self._begin_with(state)
@@ -342,7 +347,7 @@ class SnapshotCatalogue:
     def _begin_with(self, state: StoredState) -> None:
         self._recorded = {each.index: each for each in state.snapshots}
         for index in self._app.list_snapshots():
-            if index not in self._recorded:
+            if index not in self._recorded and index not in self.spared:
                 log.info("snapshot %d was never recorded and is deleted", index)
                 self.delete(index)
 

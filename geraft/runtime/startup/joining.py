@@ -322,6 +322,6 @@ class ClusterJoin:
 
 def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:
     return JoinRefused(
-        f"the store holds the state of cluster {identity.cluster_id}, and the seeds belong to {cluster_id}: start this"
-        " node over an empty store to join that one"
+        f"the store holds the state of cluster {identity.cluster_id}, and the seeds belong to {cluster_id}: correct the"
+        " seeds. To join their cluster, keep this store, and start the node with another directory"
     )

@@ -157,7 +157,7 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
         raise BootstrapRefused(
             f"the store already holds the state of cluster {identity.cluster_id}, and nothing shows that it is a"
             f" cluster {name}: start with the cluster_name or the group under which it was founded. To continue under"
-            " any name, start without bootstrap. To start over, use an empty store"
+            " any name, start without bootstrap. A new cluster needs another directory"
         )
     common = listed.keys() & known.members.keys()
     if not known.voter_ids <= common and 2 * len(common) <= max(len(listed), len(known.voters)):
@@ -166,8 +166,8 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
             f" {_as_text({id: each.address for id, each in known.members.items()})}; the list given,"
             f" {_as_text(listed)}, belongs to another cluster ({initial_cluster_id(listed, spec.cluster_name)}). To"
             " continue with this store, start without bootstrap (in geraft.open: without members), or with the list"
-            " of its members. To start over, use an empty store. To remove members, use geraft remove-server, not a"
-            " shorter list"
+            " of its members. A new cluster needs another directory. To remove members, use geraft remove-server, not"
+            " a shorter list"
         )
     strangers, missing = sorted(listed.keys() - common), sorted({each.id for each in known.voters} - common)
     if strangers and not missing:

@@ -80,7 +80,7 @@ class AdminRpcs:
         if names_cluster and record.cluster_id not in ("", self._services.cluster_id):
             raise MembershipRefused(
                 f"{record.id} holds the state of cluster {printable(record.cluster_id)}, but this cluster is"
-                f" {self._services.cluster_id}: start it over an empty store to join"
+                f" {self._services.cluster_id}: to join, it needs another directory. Keep its present one"
             )
         self._services.submit_admin_request(admin_request)
         did = describe_admin_request(admin_request)
