@@ -53,7 +53,8 @@ def restoring(data_dir: Path, log_name: str) -> Iterator[Path]:
     An error in the block leaves data_dir as it was. An interruption leaves RESTORING, and the restore can be repeated.
     """
     temporary = data_dir / RESTORING
-    is_new, was_cut_short = not data_dir.exists(), temporary.exists()
+    was_cut_short = temporary.exists()
+    new_directories = [one for one in (data_dir, *data_dir.parents) if not one.exists()]
     make_directory(data_dir)
     keep_owner(str(data_dir / log_name))
     temporary.mkdir(DIRECTORY_MODE, exist_ok=True)
@@ -73,8 +74,8 @@ def restoring(data_dir: Path, log_name: str) -> Iterator[Path]:
                 _clear(temporary)
                 if isinstance(error, Exception) and not was_cut_short:
                     temporary.rmdir()
-                    if is_new:
-                        data_dir.rmdir()
+                    for directory in new_directories:
+                        directory.rmdir()
             raise
         _move_in(temporary, data_dir, log_name)
 
