@@ -58,15 +58,30 @@ class Retention:
 
     def _delete(self, names: list[str]) -> list[str]:
         deleted = []
+        around_resets = self._around_resets(names)
         for name in names:
             if (time_in(name), index_in(name)) == (self._now, self._newest.snapshot.last_entry.index):
                 continue  # The new backup is not the last one if it is that of a lagging node.
-            if self._is_earlier(name):
+            if name not in around_resets and self._is_earlier(name):
                 self._place.delete(name)
                 deleted.append(name)
             else:
                 self._spared.append(name)
         return deleted
+
+    def _around_resets(self, names: list[str]) -> set[str]:
+        """Return the backups among `names` after which their cluster's log has become shorter, and the first backup
+        that shows this. That backup remains the evidence once the log has grown again."""
+        stored = [(time_in(name), index_in(name), name) for name in self._place.names(self._now)]
+        found = set()
+        for name in names:
+            own_time, own_index = time_in(name), index_in(name)
+            for at, index, other in stored:
+                is_shorter = at > own_time and index < own_index
+                if is_shorter and self._claim.history_of(other) == self._claim.history_of(name):
+                    found |= {name, other}
+                    break
+        return found
 
     def _is_earlier(self, name: str) -> bool:
         """Return whether the backup is of the new backup's cluster, and does not reach further."""

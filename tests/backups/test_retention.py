@@ -95,3 +95,10 @@ def test_rule_30_restored_cluster_has_its_own_history_before_its_first_entry() -
     original = header(NOW, 10)
     restored = pb.BackupHead(sessions=restored_cluster_state(original.snapshot.time, original.sessions))
     assert history_of(restored) not in ("", history_of(original))
+
+
+def test_rule_30_backup_from_before_a_reset_stays_when_the_log_has_grown_again(place: BackupDirectory) -> None:
+    for age, index in zip(range(5, -1, -1), (10, 87, 56, 70, 208, 300), strict=True):
+        put_full(place, NOW - age * DAY, index, "identity.5")
+        retention_after(place, NOW - age * DAY, index, "identity.5").keep(1)
+    assert indexes(place) == [87, 56, 300]
