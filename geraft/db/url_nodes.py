@@ -111,7 +111,8 @@ class UrlNode(NamedTuple):
         if not has_log and URL_MARKER not in names and not os.path.exists(storage.lock_path):
             if names:
                 raise ConfigError(
-                    f"{self.directory} holds other files but no node: correct the URL, or name an empty directory"
+                    f"{self.directory} holds other files but no node: correct the URL, or name an empty directory."
+                    " If the node's log was moved away, put it back"
                 )
             if not (self.app and listed):
                 raise ConfigError(

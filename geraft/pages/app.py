@@ -182,6 +182,15 @@ class DatabasesApp(TimedAppAdapter):
     def close_files(self) -> None:
         self._files.close()
 
+    def hide_files(self) -> None:
+        """Stop showing the databases to workers, and delete nothing. The next start rebuilds them from the log.
+
+        Without their node, workers ask another member for the version number, which can't reveal another history.
+        """
+        self.abandon_files()
+        for name in list(self._files.stores):
+            self._files.lose(name, "the cluster has another history")
+
     def abandon_files(self) -> None:
         """Delete no further file. Any thread."""
         self._files.may_delete = False

@@ -97,6 +97,9 @@ class DatabasesExtension(ObjectExtension):
         app.use_wall_clock(node.wall_clock)
         return super().on_start(node)
 
+    def on_conflict(self) -> None:
+        self._app.hide_files()
+
     def on_abandon(self) -> None:
         self._app.abandon_files()
 

@@ -33,6 +33,7 @@ class CommitRecord:
     put: a function that queues a function for the log writer.
     history: the history of the log that was loaded.
     lost_index: the index of the recorded entry if that log lacks the entry, else 0.
+    is_of_other_store: whether the file was written for another store than the one that was loaded.
     """
 
     def __init__(self, storage: RaftStorage, put: Callable[[object], None]) -> None:
@@ -43,10 +44,14 @@ class CommitRecord:
         self._written_at_seconds = -math.inf
         self.history = History()
         self.lost_index = 0
+        self.is_of_other_store = False
 
     def load(self, state: StoredState) -> None:
         """Read the record, and compare it with the open store. Blocks."""
-        entry, marks = self._read(state.identity)
+        owner, entry, marks = self._read()
+        if owner != state.identity:
+            self.is_of_other_store = bool(owner and state.identity and owner.store_id != state.identity.store_id)
+            entry, marks = NO_ENTRY, []
         if entry.index >= state.base.index and log_from(state).term_at(entry.index) != entry.term:
             self.lost_index = entry.index
             entry, marks = NO_ENTRY, []
@@ -58,13 +63,13 @@ class CommitRecord:
             if start.term > state.base.term:
                 self.history.begin_term(recorded.get(start) or self._read_mark(start))
 
-    def _read(self, identity: Identity | None) -> tuple[EntryId, list[TermMark]]:
+    def _read(self) -> tuple[Identity | None, EntryId, list[TermMark]]:
         with suppress(OSError, ValueError, TypeError), open(self._path, "rb", opener=open_file) as file:
             checksum, _, content = file.readline(FILE_BYTES_MAX).rstrip().partition(b" ")
             owner, entry, marks = json.loads(content)
-            if int(checksum) == crc32(content) and Identity(*owner) == identity:
-                return EntryId(*entry), [TermMark(*mark) for mark in marks]
-        return NO_ENTRY, []
+            if int(checksum) == crc32(content):
+                return Identity(*owner), EntryId(*entry), [TermMark(*mark) for mark in marks]
+        return None, NO_ENTRY, []
 
     def _read_mark(self, start: TermStart) -> TermMark:
         batches = []

@@ -78,6 +78,9 @@ class NodeExtension:
         that explains why it can't. Called only if is_editable."""
         return False
 
+    def on_conflict(self) -> None:
+        """The node fails, as its log contradicts the leader's. Keep other processes from reading the app's files."""
+
     def on_abandon(self) -> None:
         """The node applies no further entries. Delete no file from now on, because another process may take over the
         directory before the applier ends. Any thread."""

@@ -46,6 +46,7 @@ from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
+    StorageForeign,
 )
 from geraft.files import (
     disk_space,
@@ -847,6 +848,7 @@ class SqliteStorage(DiskStorage):
     def _check(self) -> None:
         """Raise StorageError if the store is damaged. Changes nothing."""
         self._check_wal_header()
+        of_file = self._checkpoint_without_wal()
         with contextlib.ExitStack() as stack:
             # Closed after the connection: closing a descriptor drops SQLite's locks on the file.
             wal_index = stack.enter_context(contextlib.ExitStack())
@@ -860,6 +862,25 @@ class SqliteStorage(DiskStorage):
             wal_index.callback(os.close, descriptor)
             (frames,) = struct.unpack_from("=I", os.pread(descriptor, 20, 0).ljust(20, b"\0"), 16)
             self._check_wal(32 + frames * (24 + PAGE_BYTES) if frames else 0)
+            self._check_wal_continues(of_file, _checkpoint_write(reader))
+
+    def _checkpoint_without_wal(self) -> WriteNumber | None:
+        """Return the number in the table `checkpoint` of the file alone; None if a crash has left it unreadable."""
+        uri = f"file:{quote(os.fsencode(self.path))}?immutable=1"
+        with contextlib.suppress(sqlite3.Error, UnicodeError), contextlib.closing(connect(uri, uri=True)) as reader:
+            return _checkpoint_write(reader)
+        return None
+
+    def _check_wal_continues(self, of_file: WriteNumber | None, with_wal: WriteNumber | None) -> None:
+        """Raise StorageForeign if the WAL is older than the file, or of another log. SQLite would apply any WAL."""
+        if of_file is None or with_wal is None:
+            return
+        if with_wal.series != of_file.series or with_wal.number < of_file.number:
+            raise StorageForeign(
+                f"{self.path}-wal belongs to another log, or is older than {self.path}, and would overwrite it. If"
+                f" {self.path} is the right file, move {self.path}-wal away, and keep it",
+                path=self.path,
+            )
 
     def _check_wal_header(self) -> None:
         """Raise StorageCorrupt if the WAL header is damaged, in which case SQLite would ignore the whole WAL.
@@ -904,6 +925,12 @@ class SqliteStorage(DiskStorage):
         if advice is None or code in DAMAGE_ERRORS:
             return self._corrupt(f"{doing}: {error}")
         return self._failed(doing, error, advice)
+
+
+def _checkpoint_write(reader: sqlite3.Connection) -> WriteNumber | None:
+    """Return the number of the write that has last changed the table `checkpoint`."""
+    rows = reader.execute("SELECT stamp FROM checkpoint").fetchall()
+    return WriteNumber.of(rows[0][0]) if rows else None
 
 
 def _row_of(batch: EntryBatch, stamp: bytes) -> BatchRow:

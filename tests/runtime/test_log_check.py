@@ -212,3 +212,33 @@ def test_damaged_commit_record_is_ignored(tmp_path: Path, members: dict[str, str
     (tmp_path / "log.db.commit").write_bytes(content)
     with node(SqliteStorage(tmp_path / "log.db"), bootstrap=members) as again:
         assert decode_value(again.read(get("key"))) == b"value"
+
+
+@pytest.mark.parametrize("source", ["log.db", "other.db"], ids=["older", "foreign"])
+def test_rule_40_wal_that_does_not_continue_the_log_is_not_applied(
+    tmp_path: Path, members: dict[str, str], source: str
+) -> None:
+    path, wal = tmp_path / "log.db", tmp_path / "log.db-wal"
+    with node(SqliteStorage(tmp_path / source), bootstrap=members) as running:
+        running.apply(put("key", b"earlier"))
+        stale = (tmp_path / f"{source}-wal").read_bytes()
+    with node(SqliteStorage(path), bootstrap=members) as running:
+        running.apply(put("key", b"value"))
+    before = path.read_bytes()
+    wal.write_bytes(stale)
+    with pytest.raises((StorageForeign, StorageCorrupt)):
+        node(SqliteStorage(path), bootstrap=members).start()
+    assert path.read_bytes() == before
+    wal.unlink()
+    with node(SqliteStorage(path), bootstrap=members) as again:
+        assert decode_value(again.read(get("key"))) == b"value"
+
+
+def test_rule_40_foreign_log_is_refused_beside_snapshots(tmp_path: Path, members: dict[str, str]) -> None:
+    for name, writes in (("ours", 1), ("theirs", 10)):
+        fill(node(SqliteStorage(tmp_path / name / "log.db"), bootstrap=members), writes)
+    before = data_in(tmp_path / "ours")
+    shutil.copy(tmp_path / "theirs" / "log.db", tmp_path / "ours")
+    with pytest.raises(StorageCorrupt, match="belongs to other data"):
+        node(SqliteStorage(tmp_path / "ours" / "log.db"), bootstrap=members).start()
+    assert data_in(tmp_path / "ours") == before

@@ -13,10 +13,12 @@ from opened_nodes import OpenedNodes
 from runtime_parts import QUICK
 
 import geraft
+import geraft.db
 from geraft import SqliteStorage, recovery
 from geraft.core.raft import Raft
 from geraft.errors import NodeStopped
 from geraft.kv import KeyValueApp, put
+from geraft.pages.files.newest import newest_version
 from geraft.runtime.commit_record import CommitRecord
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
@@ -54,6 +56,8 @@ def test_rule_39_node_with_the_last_copy_stops_and_can_be_recovered(
     nodes.stop("n3", "n2")
     shutil.copytree(tmp_path / "n2", tmp_path / "image", ignore=shutil.ignore_patterns("*.sock"))
     nodes.start("n2")
+    with closing(geraft.db.connect(nodes["n1"], isolation_level=None)) as connection:
+        connection.execute("CREATE TABLE kept AS SELECT 1")
     order(nodes, "kept", 5)
     term = nodes.status("n1").term
     nodes.stop("n2", "n1")
@@ -79,10 +83,13 @@ def test_rule_39_node_with_the_last_copy_stops_and_can_be_recovered(
     wait_until("n1 stops", lambda: "may hold the only copy of acknowledged writes" in caplog.text)
     nodes["n2"].list("orders").append("the others go on")
     nodes.close()
+    assert newest_version(str(tmp_path / "n1/databases/default")).version.head.version == 0, "no worker may read it"
 
     recovery.recover(SqliteStorage(tmp_path / "n1" / "log.db"))
     with geraft.open(tmp_path / "n1", Structures) as store:
         assert list(store.list("orders")) == ["old"] + 5 * ["kept"]
+        with closing(geraft.db.connect(store)) as connection:
+            assert connection.execute("SELECT * FROM kept").fetchall() == [(1,)]
 
 
 def test_rule_39_running_node_records_its_commit_index(tmp_path: Path) -> None:
@@ -91,7 +98,7 @@ def test_rule_39_running_node_records_its_commit_index(tmp_path: Path) -> None:
         index = nodes.status().commit_index
         parts = nodes["n1"].node.raft_node._runtime.parts
         record = CommitRecord(parts.storage, print)
-        wait_until("it is recorded", lambda: record._read(parts.identity)[0].index >= index)
+        wait_until("it is recorded", lambda: record._read()[1].index >= index)
 
 
 def test_rule_17_wrong_state_is_found_after_a_start_without_further_writes(tmp_path: Path) -> None:

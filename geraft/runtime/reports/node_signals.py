@@ -55,9 +55,13 @@ class RaftSignals:
     elections: number of elections in which this node was a candidate, by reason. leader_changes: how often the node
     learned of another leader. leaderless_since: the time at which the node lost its leader, or began to run without
     one; infinite while it has a leader. first_commit_index: the commit index at the node's start.
+    on_conflict: a callback that is called before the node stops because its log contradicts the leader's.
     """
 
-    def __init__(self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str) -> None:
+    def __init__(
+        self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str, on_conflict: Callable[[], None]
+    ) -> None:
+        self._on_conflict = on_conflict
         self._driver = driver
         self._dispatcher = dispatcher
         self._label = label
@@ -149,6 +153,7 @@ class RaftSignals:
 
     def _alarm(self, effect: Alarm) -> None:
         if effect.cause is AlarmCause.OTHER_HISTORY:
+            self._on_conflict()
             # The exception ends the node loop, so that no further message of this leader changes the log.
             raise StorageForeign(f"{effect.message}. {OTHER_HISTORY_ADVICE}")
         self._alarms.report(effect.message)

@@ -485,7 +485,7 @@ def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
     if raft.is_removed:
         return (
             f"removed from the cluster as of entry {raft.standing.removed_at}: stop this node; to bring it back,"
-            " start it over an empty store with join"
+            " keep its files elsewhere, and start it over an empty store with join"
         )
     if not voters:
         return "no leader: this node is a member of no cluster yet"

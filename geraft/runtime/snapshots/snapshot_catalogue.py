@@ -332,7 +332,8 @@ class SnapshotCatalogue:
                 reasons = "; ".join(self.damaged.values()) or "the catalogue has none"
                 raise StorageCorrupt(
                     f"the log begins after entry {state.base.index}, and no readable snapshot reaches that entry"
-                    f" ({reasons}). Restore the files of the snapshots. If they are lost, {REPLACEMENT_ADVICE}"
+                    f" ({reasons}). Restore the files of the snapshots, which an earlier start may have moved to"
+                    f" set-aside/. If they are lost, {REPLACEMENT_ADVICE}"
                 )
             self._app.install_snapshot(None)
         self._begin_with(state)
@@ -346,6 +347,8 @@ class SnapshotCatalogue:
 
     def _begin_with(self, state: StoredState) -> None:
         self._recorded = {each.index: each for each in state.snapshots}
+        if self.damaged:
+            return  # the snapshots may be those of another log, which has recorded the same index
         for index in self._app.list_snapshots():
             if index not in self._recorded and index not in self.spared:
                 log.info("snapshot %d was never recorded and is deleted", index)

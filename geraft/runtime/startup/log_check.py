@@ -89,6 +89,8 @@ class LogCheck:
         if state.took_no_part or _is_recovered(state) or self._is_only_voter(state):
             later = [index for index in unrecorded if index > state.last_entry.index]
             lost_index = max(lost_index, files.unlogged_index, *later)
+        if parts.commit_record.is_of_other_store:
+            lost_index = max([lost_index, *unrecorded])
         if lost_index and not _is_recovered(state):
             self._check_old_log(state, lost_index)
         has_own_snapshots = bool(recorded) and recorded <= stored
@@ -110,8 +112,8 @@ class LogCheck:
             self._spared |= elsewhere
             write_spared(store_path, self._spared)
             log.warning(
-                "%s: the snapshots %s are not recorded in this node's log, and stay where they are. Delete them once"
-                " you are sure that you need none of their data",
+                "%s: the snapshots %s are not recorded in this node's log, and stay where they are. The node may"
+                " store its own snapshots under the same names, so delete only files that are older than this message",
                 self._spec.label,
                 sorted(elsewhere),
             )
@@ -150,15 +152,16 @@ class LogCheck:
         others.update(self._listed_others(), self._spec.join)
         finding = (
             f"{self._log_name} is an older copy, or belongs to other data: it ends at entry {state.last_entry.index},"
-            f" and lacks the entry {lost_index} that this node has stored before"
+            f" and does not lead to the state of entry {lost_index} in the node's other files or snapshots"
         )
         if self._finds_leader(others):
             log.error("%s: %s. The node goes on, because the other members have a leader", self._spec.label, finding)
             return
         if_lost = "start the other members first, or " if others else ""
         raise StorageCorrupt(
-            f"{finding}. Nothing was deleted: put all files of the newest log back, and start the node again. If that"
-            f" log is lost, {if_lost}run geraft recover to continue with this log and without the later writes",
+            f"{finding}. Nothing was deleted: put all files of the newest log back, or correct the place of the"
+            f" snapshots. If that log is lost, {if_lost}restore a backup. Without a backup, run geraft recover to"
+            " continue with this log and without the later writes",
             path=self._parts.storage.path,
         )
 

@@ -266,7 +266,7 @@ class NodeComponents:
         )
         self.ticks = ticks = TickSchedule(driver, inbox, callers, snapshots)
 
-        self.raft_signals = RaftSignals(driver, dispatcher, label)
+        self.raft_signals = RaftSignals(driver, dispatcher, label, partial(applier.run_soon, extension.on_conflict))
         self.watchdog = watchdog = Watchdog(
             driver, callers, applier, snapshot_manager, apply_stuck_seconds=settings.apply_stuck_seconds, label=label
         )
