@@ -46,6 +46,7 @@ from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
+    StorageCorrupt,
     StorageForeign,
 )
 from geraft.files import (
@@ -872,11 +873,13 @@ class SqliteStorage(DiskStorage):
         return None
 
     def _check_wal_continues(self, of_file: WriteNumber | None, with_wal: WriteNumber | None) -> None:
-        """Raise StorageForeign if the WAL is older than the file, or of another log. SQLite would apply any WAL."""
+        """Raise StorageError if the WAL is older than the file, or of another log. SQLite would apply any WAL."""
         if of_file is None or with_wal is None:
             return
         if with_wal.series != of_file.series or with_wal.number < of_file.number:
-            raise StorageForeign(
+            # A WAL also seems older if its end is damaged.
+            kind = StorageCorrupt if with_wal.series == of_file.series else StorageForeign
+            raise kind(
                 f"{self.path}-wal belongs to another log, or is older than {self.path}, and would overwrite it. If"
                 f" {self.path} is the right file, move {self.path}-wal away, and keep it",
                 path=self.path,
