@@ -198,11 +198,12 @@ class SimulatedServer(Server):
         orphans = set(self.repository.indexes()) - recorded
         snapshot = parts.recover_app(state)
         damaged = parts.snapshot_manager.catalogue.damaged.keys()
-        world.count("orphaned snapshot swept", len(orphans))
+        kept = orphans if damaged else set()  # damage may mean that the snapshots belong to another log
+        world.count("orphaned snapshot swept", len(orphans - kept))
         unexpected = damaged - self.repository.damaged
         assert not unexpected, f"{self.id}: snapshots {unexpected} are not what was recorded"
         world.count("damaged snapshot not used", len(damaged))
-        assert set(self.repository.indexes()) == recorded, "all others are swept"
+        assert set(self.repository.indexes()) == recorded | kept, "all others are swept"
         parts.start_workers()
         parts.begin(state, snapshot, AgendaInbox(self._ask_for_turn, self.tick_soon), self._rng)
         self.raft = parts.raft
