@@ -13,8 +13,9 @@ from geraft.core.messages import AppendEntries
 from geraft.transport.members import peer
 
 
+@pytest.mark.parametrize("replies_in_flight", [1, 6])
 def test_pauses_after_rejections_outgrow_any_election_timeout_and_end_with_a_replacement(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, replies_in_flight: int
 ) -> None:
     """Otherwise the member would follow this leader for ever, and never learn why it gets no entries."""
     now, sent = [100.0], list[float]()
@@ -35,7 +36,8 @@ def test_pauses_after_rejections_outgrow_any_election_timeout_and_end_with_a_rep
     message = AppendEntries(sender="n1", sender_store="s1", term=1, prev=NO_ENTRY, batches=(), commit_index=0)
     silences = []
     for _ in range(4):
-        link.sender_rejected("another store")
+        for _ in range(replies_in_flight):
+            link.sender_rejected("another store")
         before = now[0]
         while not sent:
             now[0] += 1

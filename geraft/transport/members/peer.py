@@ -49,8 +49,8 @@ log = Logger(__name__)
 REFUSED_PAUSE_SECONDS = 5.0
 """Time for which appends and heartbeats to a peer are paused after one of its replies was rejected.
 
-Each further rejection doubles the pause. Once the pause exceeds the peer's election timeout, the peer sends its own
-request to this node, and so receives the reason for the rejection.
+Each rejection after a pause doubles the next one. Once a pause exceeds the peer's election timeout, the peer sends its
+own request to this node, and so receives the reason for the rejection.
 """
 REFUSED_PAUSE_SECONDS_MAX = 80.0
 PASSING_PAUSE_SECONDS = 0.5
@@ -411,7 +411,10 @@ class PeerLink:
         """
         if not self._closed:
             pause_seconds = PASSING_PAUSE_SECONDS
-            if not passing:
+            left_seconds = self._refused_until - monotonic()
+            if not passing and left_seconds > PASSING_PAUSE_SECONDS:
+                pause_seconds = left_seconds  # the message was sent before the pause began
+            elif not passing:
                 pause_seconds = self._refused_seconds
                 self._refused_seconds = min(2 * pause_seconds, REFUSED_PAUSE_SECONDS_MAX)
             self._refused_for = self._services.recorded_store_of(self.peer)
