@@ -6,7 +6,8 @@ from collections.abc import Callable
 from datetime import timedelta, tzinfo
 from typing import Any, Literal, TypeVar
 
-from geraft.objects.methods import on_caller
+from geraft.objects.methods import LINK, on_caller
+from geraft.structures.base.name_clashes import warn_of_name_clashes
 from geraft.structures.collections.caches import Cache, CacheCommands
 from geraft.structures.collections.counters import Counter, CounterCommands
 from geraft.structures.collections.dict_state import DictCommands
@@ -96,6 +97,12 @@ class Structures(
     items, or keeps a reference to it. The same happens if the command is refused. A command that stores a value of an
     unsupported type fails and is undone.
     """
+
+    def __init_subclass__(cls, **others: Any) -> None:
+        # The check comes first, as the base classes refuse some clashes without naming this cause.
+        if LINK not in vars(cls):
+            warn_of_name_clashes(cls, Structures)
+        super().__init_subclass__(**others)
 
     @staticmethod
     def _geraft_make_adapter(app: Any, repository: Any) -> Any:

@@ -7,6 +7,7 @@ levels           the feature level that introduced each command and parameter
 deletions        the buckets in which deletions from caches are recorded, for fills
 hashes           the share of a structure in the hash of the state
 own_code         the boundary between the structures and the commands of a subclass
+name_clashes     warns about a subclass that uses the name of an internal method
 copies           copies of values that share nothing mutable with the original
 loans            the values that a command of a subclass shares with the structures until it ends
 large_values     large lists and dicts among these values, of which only the used items are copied
