@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,6 +26,25 @@ BATCH_TIME_SHARE = 0.25
 WAITING_BYTES_MAX = 16 * 1024 * 1024
 """Maximum total size of the pending calls. Above this size, a caller blocks until some of the calls have been
 answered."""
+
+
+_first_callers: dict[int, object] = {}
+"""A token of the call that has logged the warning of warn_if_daemonic, by process id. setdefault() needs no lock."""
+
+
+def warn_if_daemonic(name: str) -> None:
+    """Log a warning, once per process, in a daemonic child of multiprocessing. name: the name of the command."""
+    current_process = getattr(sys.modules.get("multiprocessing"), "current_process", None)
+    if current_process is None or not current_process().daemon:
+        return
+    token = object()
+    if _first_callers.setdefault(os.getpid(), token) is token:
+        log.warning(
+            "%s.later() was called in the daemonic process %s. Calls that are not sent yet are lost when its parent"
+            " terminates it, as at the end of `with Pool()`. Call get() on each future before the task returns",
+            name,
+            current_process().name,
+        )
 
 
 class _QueuedCall(NamedTuple):

@@ -15,7 +15,7 @@ from geraft.calls.waiting_writes import waiting_writes
 from geraft.common.time_limits import time_limits
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, FeatureLevelTooLow, GeraftError, ReadFailed, Refused
 from geraft.objects.abilities import ability_for
-from geraft.objects.batch_sender import BatchSender
+from geraft.objects.batch_sender import BatchSender, warn_if_daemonic
 from geraft.objects.calls import (
     CLUSTER_LEVEL,
     pack_batch,
@@ -245,9 +245,11 @@ class ClusterLink:
         confirm: a function that returns the encoded call in a version that the cluster can run.
         """
         with fork_lock():
-            sender = self._sender
+            sender = earlier = self._sender
             if sender is None or sender.pid != os.getpid():
                 sender = self._sender = BatchSender(self._shared.cluster, self._writer, self.call_seconds)
+        if sender is not earlier:
+            warn_if_daemonic(name)  # outside the lock, as a log handler may block
         return sender.send(name, call, confirm)
 
     def seal(self, method: Method[..., Any]) -> bytes:

@@ -17,6 +17,7 @@ from geraft.objects import batch_sender
 from geraft.objects.batch_sender import BatchSender
 from geraft.objects.command_future import CommandFuture
 from geraft.testing.cluster import wait_until
+from geraft.testing.fork_server import run_script
 from geraft.testing.memory import MemoryCluster
 from geraft.threads.native import monotonic
 
@@ -131,3 +132,31 @@ def test_failed_future_is_logged_unless_it_was_read(caplog: pytest.LogCaptureFix
     del future
     gc.collect()
     assert caplog.messages.count("pay.later() has failed, and its future was never read: Refused: too much") != is_read
+
+
+CHILDREN = """
+import multiprocessing
+from geraft.structures import Structures
+from geraft.testing.memory import MemoryCluster
+
+def work():
+    for _ in range(2):
+        Structures.over(MemoryCluster(Structures)).delete.later("orders").get()
+
+context = multiprocessing.get_context("fork")
+work()
+child = context.Process(target=work)
+child.start()
+child.join()
+with context.Pool(1, maxtasksperchild=2) as pool:
+    for _ in range(3):
+        pool.apply(work)
+"""
+
+
+def test_first_call_in_each_daemonic_child_warns() -> None:
+    result = run_script(CHILDREN, python_path=[])
+    assert result.returncode == 0, result.stderr
+    assert [line.partition(". ")[0] for line in result.stderr.splitlines() if "later()" in line] == [
+        f"delete.later() was called in the daemonic process ForkPoolWorker-{number}" for number in (2, 3)
+    ]
