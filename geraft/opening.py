@@ -19,6 +19,7 @@ from geraft.node.raft_node import RaftNode
 from geraft.node.spawning import PREPARATIONS, Launcher, Step, own_launch
 from geraft.node.url_marker import remove_url_marker
 from geraft.objects.abilities import abilities_of
+from geraft.objects.edit_check import EditCheck
 from geraft.objects.factory import app_from_factory, object_on_node
 from geraft.objects.registry import by_name, observers, register_again
 from geraft.objects.replicated import ReplicatedObject
@@ -192,6 +193,7 @@ def open(
         options = {"config": config, "secret": "", "tls": tls, "insecure": insecure, "any_port": any_port}
         start = partial(open, directory, app, **places, **options, timeout_seconds=timeout_seconds, backup=backup)
         launcher = Launcher(storage_in(directory), start, partial(_preparations, app))
+    edit_check = EditCheck(directory, apps.app_class)
     node = OpenedNode(
         lambda: storage_in(directory),
         make_node,
@@ -207,6 +209,7 @@ def open(
         launcher=launcher,
         backup=backup,
     ).start()
+    edit_check.on_opened(node, may_run_node=role != "attach")
     if launcher is not None:
         observers.add(node)
     is_alone = len(founders) <= 1 and not join
@@ -230,6 +233,7 @@ class _AppSource:
     state.
 
     kind: the class of the replicated object, or None for other apps.
+    app_class: the class of the replicated object, or else the class of the app.
     """
 
     def __init__(self, given: Any) -> None:
@@ -253,6 +257,7 @@ class _AppSource:
                     f"{given!r} must return a ReplicatedObject, SimpleRaftApp or RaftApp, not a {type(made).__name__}"
                 )
         self.kind: type[ReplicatedObject] | None = getattr(made, "kind", None)
+        self.app_class: type = self.kind or type(made)
         self._unused: App | None = made
         self._generation = fork_generation()
 
