@@ -367,10 +367,28 @@ def explain_state_errors(place: object) -> Iterator[None]:
         of_app = error.__cause__ if is_wrapped and isinstance(error.__cause__, Exception) else error
         if isinstance(of_app, GeraftError | OSError | click.ClickException | Failed):
             raise
+        from google.protobuf.message import DecodeError
+
+        if isinstance(of_app, DecodeError) and not typed_app_name():  # the key-value store is the default app
+            raise missing_app(place) from error
         raise Failed(
             f"the app can't load the state in {place}. If it belongs to another app, name that app instead:"
             f" {describe_user_error(of_app)}"
         ) from error
+
+
+def missing_app(place: object) -> Failed:
+    """Return the error for a command without --app that has found the state of an unknown app."""
+    return Failed(f"the state in {place} is not that of the default app: name its app with --app MODULE:CLASS")
+
+
+_APP_NAME = "geraft.app_name"
+
+
+def typed_app_name() -> str:
+    """Return the app as the command line names it, such as "bank:Bank"; "" if it names none."""
+    context = click.get_current_context(silent=True)
+    return "" if context is None else str(context.meta.get(_APP_NAME, ""))
 
 
 class AppFactoryParam(ParamType[Callable[[], Any]]):
@@ -405,6 +423,8 @@ class AppFactoryParam(ParamType[Callable[[], Any]]):
             self.fail(f"{value!r} can't be imported: {describe_user_error(error)}", parameter, context)
         if not callable(found):
             self.fail(f"{value!r} is a {type(found).__name__}, not a class or function", parameter, context)
+        if context is not None:
+            context.meta[_APP_NAME] = value
         factory = found
         return factory
 

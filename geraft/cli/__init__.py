@@ -19,6 +19,7 @@ log, replay, recover            the log store of a stopped node
 data, kv, feed  data of a cluster
 db              import, export and deletion of databases
 site_defaults   the settings of a site as defaults of the verbs
+stored_class    finds the class of a snapshot, for advice on --app
 media           the import and export of a site's uploads, for the Django and Flask plugins
 demo, bench, check_app, simulate, chaos     trials and tests
 plugins         packages that add something to geraft

@@ -35,6 +35,7 @@ from geraft.cli.history import moment_in_backup, moment_in_node
 from geraft.cli.log import open_log_store, read_batches
 from geraft.cli.progress import progress_bars
 from geraft.cli.site_defaults import check_members
+from geraft.cli.stored_class import advise_app, class_name_in
 from geraft.cli.times import TimestampParam
 
 if TYPE_CHECKING:
@@ -372,7 +373,10 @@ def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> No
 
     if state.snapshots:
         _, start = split_reference(FileRepository(storage.snapshots_path).open(state.snapshots[-1].index))
-        app.restore(decode_snapshot(start).take_structures())
+        structures = decode_snapshot(start).take_structures()
+        if (name := class_name_in([structures])) and name != app.kind._geraft_name:
+            raise Failed(f"the snapshot is of a {name}, not of a {app.kind._geraft_name}: {advise_app(name)}")
+        app.restore(structures)
         return
     other = ""
     for batch in read_batches(storage, state.first_index, state.last_entry.index):
@@ -383,9 +387,7 @@ def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> No
                     return
                 other = call.owner
     if other:
-        raise Failed(
-            f"the log has calls of the class {other}, not of {app.kind._geraft_name}: pass that class to --app"
-        )
+        raise Failed(f"the log has calls of the class {other}, not of {app.kind._geraft_name}: {advise_app(other)}")
 
 
 def _make_structures(factory: Callable[[], Any]) -> ObjectApp:

@@ -93,7 +93,8 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool, accep
         f"{options}\n"
         "  2. Move the data directories of the other nodes away. They belong to the old cluster and are rejected.\n"
         "  3. Start the other nodes with new directories:"
-        f" geraft serve --id NAME --listen HOST:PORT --data-dir DIR --join {address}"
+        f" geraft serve --id NAME --listen HOST:PORT --data-dir DIR --join {address}\n"
+        "Add the other options that the nodes had before, especially --app."
     )
 
 

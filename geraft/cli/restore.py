@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -22,7 +23,9 @@ from geraft.admin.command import (
     current_site,
     explain_state_errors,
     is_site_from_environment,
+    missing_app,
     tls_option,
+    typed_app_name,
 )
 from geraft.cli.backup_files import key_option
 from geraft.cli.history import Moment, moment_in_backup
@@ -31,11 +34,13 @@ from geraft.cli.replay import apply_log
 from geraft.cli.restore_directory import check_unused, find_log, find_state, restoring
 from geraft.cli.serve import STORAGES, make_app_and_storage
 from geraft.cli.site_defaults import check_members
+from geraft.cli.stored_class import advise_app, class_name_in
 from geraft.cli.times import TimestampParam, local_time
 from geraft.client.gateway import Gateway
 from geraft.common.urls import without_secrets
 from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeFull, StorageForeign, Unreachable
+from geraft.names import is_loopback, split_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.storage import LOG_NAMES
@@ -165,17 +170,16 @@ def restore(
     ):
         if (site := current_site()) is not None and site.is_alone and _is_assumed("voters"):
             check_members(node_id, moment.member_ids(), "the backup")
+        if factory is None and (name := class_name_in(moment.chunks())):
+            raise _missing_class(name)
         try:
             _fill(temporary, source, moment, node_id, voters, cluster_name, storage, factory)
         except StorageForeign as error:
             if _is_assumed("factory"):
-                raise Failed(
-                    "nothing was restored, as the backup is not of the class Structures: add --app MODULE:CLASS, or use"
-                    f" `flask geraft restore` or `manage.py geraft restore` ({error})"
-                ) from error
+                name = class_name_in(moment.chunks())
+                raise (_missing_class(name) if name else missing_app(without_secrets(source))) from error
             raise
-    start = f"start it with geraft serve --id {node_id} --data-dir {data_dir}"
-    start += ", and the same --app" if factory is not None else ""
+    start = _how_to_start(node_id, voters[node_id], data_dir, storage)
     if current_site() is not None:
         start = f"start the site, whose members are {', '.join(sorted(voters))}"
     click.echo(f"{data_dir} holds node {node_id} with the state after entry {moment.last_entry.index}; {start}")
@@ -190,10 +194,33 @@ def restore(
         )
 
 
+def _how_to_start(node_id: str, address: str, data_dir: Path, storage: str) -> str:
+    """Return advice that ends with the command that starts the restored node.
+
+    The command has no --bootstrap, with which it would create an empty cluster if it ran in another directory.
+    """
+    command = ["geraft", "serve", "--id", node_id, "--data-dir", str(data_dir)]
+    if storage != "sqlite":
+        command += ["--storage", storage]
+    if app_name := typed_app_name():
+        command += ["--app", app_name]
+    has_credentials = current_credentials() is not None and not _is_typed("tls_dir")
+    if has_credentials or is_loopback(split_address(address)[0]):
+        return f"start it with {shlex.join(command)}"
+    return f"set GERAFT_SECRET or GERAFT_TLS_DIR, and start it with {shlex.join(command)}"
+
+
+def _missing_class(name: str) -> Failed:
+    return Failed(f"nothing was restored, as the backup is of the class {name}: {advise_app(name)}")
+
+
+def _is_typed(parameter: str) -> bool:
+    return click.get_current_context().get_parameter_source(parameter) is click.core.ParameterSource.COMMANDLINE
+
+
 def _is_assumed(parameter: str) -> bool:
     """Return whether the parameter has the default of a site whose code was not loaded, and may have another value."""
-    source = click.get_current_context().get_parameter_source(parameter)
-    return is_site_from_environment() and source is not click.core.ParameterSource.COMMANDLINE
+    return is_site_from_environment() and not _is_typed(parameter)
 
 
 def _running_member(node_id: str, voters: dict[str, str]) -> str:
@@ -285,9 +312,7 @@ def _fill(
     origin = f"{moment.cluster_id} at {kept.index}"
     app, store = make_app_and_storage(storage, directory, "full", factory)
     if not hasattr(app, "databases_directory") and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
-        raise Failed(
-            "the backup has databases: name the class of its cluster, as in --app geraft.structures:Structures"
-        )
+        raise _missing_class(class_name_in(moment.chunks()))
     app.keep_beside(store.snapshots_path)
     with contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))

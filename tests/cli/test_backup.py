@@ -164,7 +164,7 @@ def snapshot_of(term: int = 1, index: int = 5) -> pb.Snapshot:
         (backup_of(snapshot_of(term=2**64 - 1)), "not a valid backup"),
         (backup_of(snapshot_of(0, 0)), "not a valid backup"),
         (backup_of(pb.Snapshot(last_entry=pb.EntryId(term=1, index=5), configuration_index=1)), "without voters"),
-        (backup_of(snapshot_of(), b"\xffgarbage"), "the app can't load the state"),
+        (backup_of(snapshot_of(), b"\xffgarbage"), "name its app with --app MODULE:CLASS"),
         (backup_of(snapshot_of(), cluster_id="\x1b[31m"), "not a valid backup"),
         (backup_of(snapshot_of(), node_id="../../x\n"), "not a valid backup"),
         (MAGIC + HEAD.pack(2**32 - 1, 0) + b"x", "damaged"),

@@ -174,11 +174,14 @@ def test_state_of_another_app_is_rejected(tmp_path: Path, geraft: Command) -> No
     with opened(place, Structures, id="n1", members={"n1": address}) as structures:
         structures.dict("colors")["sky"] = "blue"
         structures.node.take_snapshot()
-    for verb in (["serve", "--id", "n1", "--data-dir", place], ["replay", place, "geraft.kv:KeyValueApp"]):
+    for verb, message in (
+        (["serve", "--id", "n1", "--data-dir", place], "name its app with --app MODULE:CLASS\n"),
+        (["replay", place, "geraft.kv:KeyValueApp"], f"can't load the state in {place}. If it belongs to another app"),
+    ):
         refused = geraft(*verb)
         assert refused.returncode == 1
         assert_one_line(refused.stderr)
-        assert f"can't load the state in {place}. If it belongs to another app" in refused.stderr
+        assert message in refused.stderr
 
 
 @pytest.mark.slow

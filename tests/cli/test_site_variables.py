@@ -15,7 +15,7 @@ from geraft import command, kv, query
 from geraft.admin.command import Failed
 from geraft.cli import main
 from geraft.cli.recover import ACCEPT
-from geraft.errors import ConfigError, StorageForeign
+from geraft.errors import ConfigError
 from geraft.security.secret import new_secret
 from geraft.sites import Site
 from geraft.structures import Structures
@@ -128,9 +128,9 @@ def test_data_of_another_class_is_neither_run_nor_restored_as_structures(run: Ru
         run("backup monday")
     with pytest.raises(Failed, match="name its class"):
         run("db export copy")
-    with pytest.raises((Failed, StorageForeign), match="Shop"):
+    with pytest.raises(Failed, match="repeat the command with --app MODULE:Shop"):
         run("db export copy --app geraft.structures:Structures")
-    with pytest.raises(Failed, match=r"add --app MODULE:CLASS.*Shop"):
+    with pytest.raises(Failed, match="repeat the command with --app MODULE:Shop"):
         run("restore monday", DIRECTORY="new/n1")
     assert not Path("new/n1").exists()
     run(f"restore monday --app {__name__}:Shop", DIRECTORY="new/n1")
