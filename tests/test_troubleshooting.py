@@ -41,9 +41,19 @@ def is_among(quote: str, strings: Iterable[str]) -> bool:
     return any(map(re.compile(".*".join(map(re.escape, parts))).search, strings))
 
 
-def test_each_quoted_message_exists_in_the_source() -> None:
+@pytest.fixture(scope="module")
+def strings() -> set[str]:
     paths = [*ROOT.glob("geraft/**/*.py"), *ROOT.glob("plugins/*/geraft_*/**/*.py")]
-    strings = {text for path in paths for text in strings_in(ast.parse(path.read_text())) if " " in text}
+    return {text for path in paths for text in strings_in(ast.parse(path.read_text())) if " " in text}
+
+
+def test_each_section_that_a_message_names_exists(strings: set[str]) -> None:
+    sections = {found for text in strings for found in re.findall(r'"([^"]+)" in (docs/[\w-]+\.md)', text)}
+    assert len(sections) > 8
+    assert [(title, page) for title, page in sections if f"# {title}\n" not in (ROOT / page).read_text()] == []
+
+
+def test_each_quoted_message_exists_in_the_source(strings: set[str]) -> None:
     quotes = list(quotes_in((ROOT / "docs" / "troubleshooting.md").read_text()))
     assert len(quotes) > 70
     assert [quote for quote in quotes if not is_among(quote, strings)] == []

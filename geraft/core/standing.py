@@ -174,7 +174,8 @@ def _conflict_with(
     if is_earlier and not raft.leader_id:
         return Conflict(
             f"the cluster was restored or recovered, and {answer.node_id} runs the result. This store is from before,"
-            " and may have writes that the result lacks: to join, move this directory away"
+            " and may have writes that the result lacks: to join, move this directory away, and keep it."
+            ' See "Only some machines were restored" in docs/troubleshooting.md'
         )
     is_other = answer.cluster_id != cluster_id or (ours is not None and theirs not in (None, ours))
     # No other server can be elected beside the only voter. This needs no births.
@@ -184,8 +185,9 @@ def _conflict_with(
         return Conflict(conflict_of_clusters(ours.name if ours else cluster_id, answer))
     if raft.log.base.term == raft.log.last_entry.term == 1 and raft.configuration.voter_ids != {raft.id}:
         reason = (
-            f"this store was restored, but {answer.node_id} runs in a cluster without it. To join that cluster, move"
-            " this directory away, and start without the restore. To go back to the backup, stop all its members"
+            f"this store was restored, but {answer.node_id} runs in a cluster without it. To join that cluster without"
+            " the restored data, move this directory away, and start without the restore."
+            ' See "Only some machines were restored" in docs/troubleshooting.md'
         )
         member = answer.configuration.members.get(raft.id)
         if answer.cluster_id != cluster_id:
@@ -200,8 +202,8 @@ def conflict_of_clusters(own_name: str, answer: Standing) -> str:
     return (
         f"the store holds the state of cluster {own_name}, but a member of another cluster,"
         f" {answer.birth.name if answer.birth else answer.cluster_id}, answers at the addresses of the list: correct"
-        " the list or the directory. If both clusters are yours, each may have writes that the other lacks: stop one,"
-        " move its directories away, and keep them"
+        " the list or the directory. If both clusters are yours, each may have writes that the other lacks:"
+        ' see "A new machine was first started alone" in docs/troubleshooting.md'
     )
 
 
@@ -219,9 +221,9 @@ def conflict_with_original(
         answer = answers[address]
         if answer.cluster_id == cluster_id and answer.store_id in ("", store_id) and answer.run_id != run_id:
             return Conflict(
-                f"node {id!r} of cluster {cluster_id} still runs at {address}, so this store is a copy of its store. To"
-                " move that node here, stop it first. To add a member, give this node its own id and an empty"
-                " directory. To make a second cluster, use geraft backup and geraft restore"
+                f"node {id!r} of cluster {cluster_id} still runs at {address}, so this store is a copy of its store:"
+                " give this node its own id and an empty directory. To move or clone a node,"
+                ' see "The data directory is a copy of a running node" in docs/troubleshooting.md'
             )
     return None
 

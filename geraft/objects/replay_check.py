@@ -162,7 +162,8 @@ class ReplayCheck:
         log. reason: why no snapshot can replace the log."""
         if self._undone:
             raise self._error(
-                f"{self._undone} succeeds now, but failed in the first run, and no snapshot can be made ({reason})"
+                f"{self._undone} succeeds now, but failed in the first run, and no snapshot can be made ({reason})",
+                can_snapshot=False,
             )
         log.warning("a new member may get another state than this node, as no snapshot can be made: %s", reason)
 
@@ -188,14 +189,12 @@ class ReplayCheck:
             index = max(self._recorded_index, abs(self.last_step))
             raise self._error(f"a failed call can't be undone: {self._describe(step, done)} {difference}", index)
 
-    def _error(self, difference: str, accepted_index: int = 0) -> ClassEdited:
+    def _error(self, difference: str, accepted_index: int = 0, *, can_snapshot: bool = True) -> ClassEdited:
+        step = "once with the earlier code, and stop it cleanly" if can_snapshot else "with the earlier code"
         return ClassEdited(
-            f"{difference}. The code was edited, or depends on more than the object and its arguments, such as a clock,"
-            " the order of a set, a query that changes the object, or set-up that follows geraft.open. Nothing is lost:"
-            " after an edit, start the node once with the earlier code, and stop it cleanly. If that stop makes no"
-            " snapshot, its log gives the reason, and docs/objects.md the remedy. To apply the log with the present"
-            " code instead, which may change what callers were told,"
-            f" set {VARIABLE}={accepted_index or self._recorded_index}-{self._store_mark}"
+            f"{difference}. The code was edited, or is not deterministic. After an edit, start the node {step}."
+            ' See "You have edited your replicated class" in docs/troubleshooting.md before you risk losing data with'
+            f" {VARIABLE}={accepted_index or self._recorded_index}-{self._store_mark}"
         )
 
     def _describe(self, step: int, done: bytes | LogTime) -> str:

@@ -370,8 +370,9 @@ def test_rule_20_single_node_keeps_a_failure_only_if_a_snapshot_can_replace_it(m
         bank.deposit("bob", 1)
         list(bank.node.feed("mail", timeout_seconds=0.1))  # this consumer has not seen the failure
         use(bank)
-    with pytest.raises(ClassEdited, match=r"succeeds now, but failed .* \(a feed has not confirmed"):
+    with pytest.raises(ClassEdited, match=r"succeeds now, but failed .* \(a feed has not confirmed.* earlier code\. "):
         machine.run(FIX)
+    machine.run().node.stop()  # the remedy that the error names
 
 
 @pytest.mark.slow
@@ -626,7 +627,7 @@ def test_remedies_for_a_command_that_lists_a_set(machine: Machine, monkeypatch: 
     crash = "os.kill(os.getpid(), 9)"
     run("list", 1, crash)
     message = run("list", 2, crash)
-    assert "the order of a set" in message
+    assert "is not deterministic" in message
     monkeypatch.setenv(VARIABLE, message.rpartition(f"{VARIABLE}=")[2])
     assert sorted(run("list", 2, "bank.node.stop()")) == list("abcdefgh")
     monkeypatch.delenv(VARIABLE)
@@ -639,7 +640,7 @@ def test_remedies_for_a_command_that_reads_the_clock(machine: Machine, monkeypat
     corrected = CLOSE, "self.balances[account] = self.context.now().timestamp()"
     with machine.run_and_crash(clock) as bank:
         bank.close("bob")
-    with pytest.raises(ClassEdited, match="such as a clock") as raised:
+    with pytest.raises(ClassEdited, match=r"is not deterministic.* risk losing data") as raised:
         machine.run(clock)
     monkeypatch.setenv(VARIABLE, str(raised.value).rpartition(f"{VARIABLE}=")[2])
     machine.run(clock).node.stop()

@@ -301,9 +301,9 @@ def test_rejected_start_releases_the_store(tmp_path: Path) -> None:
         RaftNode(Journal(), SqliteStorage(path), id="n1", bootstrap={"n2": "127.0.0.1:0"}).start()
     with lone_node(storage=SqliteStorage(path)) as founder:
         founder.apply(b"x", 30)
-    with pytest.raises(BootstrapRefused, match="start without bootstrap"):
+    with pytest.raises(BootstrapRefused, match="start with the cluster_name"):
         RaftNode(Journal(), SqliteStorage(path), id="n1", bootstrap={"n1": "127.0.0.1:0"}, cluster_name="b").start()
-    with pytest.raises(StorageForeign, match="a store of its own"):
+    with pytest.raises(StorageForeign, match="correct the id or the directory"):
         RaftNode(Journal(), SqliteStorage(path), id="n2").start()
     with RaftNode(Journal(), SqliteStorage(path), id="n1", listen="127.0.0.1:0") as node:
         assert node.apply(b"x", 30)

@@ -492,8 +492,8 @@ def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
     if raft.has_rival:
         return (
             f"no leader: this node is a cluster of its own, but {raft.standing.rival_id} leads another one that has a"
-            f" member {raft.id} at this address. To join that cluster, move this directory away, and start with the"
-            " whole list of members. To keep this data, stop that cluster or remove this member from it"
+            f" member {raft.id} at this address. Each cluster may have writes that the other lacks, so"
+            ' keep this directory, and see "A new machine was first started alone" in docs/troubleshooting.md'
         )
     if raft.term >= INDEX_MAX:
         return (

@@ -80,7 +80,7 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         if spec.identity_in_secret and storage.durable:
             raise BootstrapRefused(
                 "the store is empty, but the secret was made for an existing cluster: start with the directory that has"
-                " its data, or with the whole list of its members. For a new cluster, make a secret with geraft secret"
+                ' its data. For a new node, see "The secret belongs to an existing cluster" in docs/troubleshooting.md'
             )
         if identity is not None:
             log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
@@ -95,9 +95,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         )
     if identity.node_id != id:
         raise StorageForeign(
-            f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own, or pass"
-            f" that id. If this directory is a copy, move it away. Or start {identity.node_id} first, and give both"
-            " nodes the list of members and the secret: this node then sets the copy aside by itself"
+            f"the store belongs to node {identity.node_id!r}, not to {id!r}: correct the id or the directory. If the"
+            ' directory is a copy, first see "The data directory belongs to another node" in docs/troubleshooting.md'
         )
     return state
 
@@ -156,8 +155,8 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
         name = f"named {spec.cluster_name!r}" if spec.cluster_name else "without a name"
         raise BootstrapRefused(
             f"the store already holds the state of cluster {identity.cluster_id}, and nothing shows that it is a"
-            f" cluster {name}: start with the cluster_name or the group under which it was founded. To continue under"
-            " any name, start without bootstrap. A new cluster needs another directory"
+            f" cluster {name}: start with the cluster_name or the group under which it was founded."
+            ' See "The member list or the cluster name has changed" in docs/troubleshooting.md'
         )
     common = listed.keys() & known.members.keys()
     if not known.voter_ids <= common and 2 * len(common) <= max(len(listed), len(known.voters)):
@@ -165,9 +164,8 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
             f"the store already holds the state of cluster {identity.cluster_id}, whose members are"
             f" {_as_text({id: each.address for id, each in known.members.items()})}; the list given,"
             f" {_as_text(listed)}, belongs to another cluster ({initial_cluster_id(listed, spec.cluster_name)}). To"
-            " continue with this store, start without bootstrap (in geraft.open: without members), or with the list"
-            " of its members. A new cluster needs another directory. To remove members, use geraft remove-server, not"
-            " a shorter list"
+            " continue with this store, start without bootstrap (in geraft.open: without members)."
+            ' See "The member list or the cluster name has changed" in docs/troubleshooting.md'
         )
     strangers, missing = sorted(listed.keys() - common), sorted({each.id for each in known.voters} - common)
     if strangers and not missing:

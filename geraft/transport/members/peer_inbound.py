@@ -73,8 +73,7 @@ def explain_refusal(refusal: PeerRefusal, header: pb.Header, services: Services)
             return (
                 f"node {header.sender} answers from another store than the one this cluster knows (its log and vote"
                 " were lost): start it with the data directory that it had last. If that directory is lost,"
-                " start it with an empty one; without a secret, run geraft remove-server first. After such a"
-                " replacement the earlier directory is outdated. If no quorum is left, see geraft recover"
+                ' see "Replace a lost node" in docs/membership.md'
             )
     raise AssertionError(f"no text for {refusal!r}")
 
