@@ -205,7 +205,7 @@ class Connection(SqliteConnection):
         self._check_usable()
         if self._unreported is None:
             self._unreported = UnreportedErrors(self._db, self._file)
-        self._on_prepared = self._unreported.on_prepared
+        self._observer = self._unreported
 
     def _close(self) -> None:
         lease, self._lease = self._lease, None
@@ -415,7 +415,6 @@ class Connection(SqliteConnection):
         """Call `step`. If a lock, a write or the commit has failed, raise that error, whatever SQLite made of it."""
         file = self._file
         if self._unreported is not None:
-            self._unreported.progress_handler = self._progress_handler
             step = partial(self._unreported.run, step, self._statement.keyword, is_nested=self._statement.is_nested)
         try:
             result = step()

@@ -8,14 +8,18 @@ itself raises for text that is not UTF-8.
 So this module relies on APSW, which answers "stop" for a commit hook, an authorizer or a progress handler while an
 exception is pending. One of these runs before each commit outside of a transaction. Within a transaction, the
 connection requires a rollback instead.
+
+A RETURNING clause needs more. SQLite does all the work of such a statement before it delivers the first row. If an
+exception is pending then, APSW sets it aside and resets the statement, which would commit it. So the commit hook
+also refuses a statement that is reset before APSW's `execute` has returned.
 """
 
 from __future__ import annotations
 
 import sqlite3
+from collections import deque
 from collections.abc import Callable
-from itertools import count
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import apsw
 
@@ -28,6 +32,34 @@ T = TypeVar("T")
 FAILED_WRITE = "a collation or a window function has failed during a write, so the transaction can't be committed"
 
 
+class _ResetWatch:
+    """Detects that a statement is reset after it has delivered a row. SQLite traces that before it commits."""
+
+    def __init__(self) -> None:
+        self.sql: str | None = None
+        self.was_reset = False
+        self._last_row: deque[dict[str, Any]] = deque(maxlen=1)
+
+    def follow(self, db: apsw.Connection, sql: str | None) -> None:
+        """Watch the statement with this text from now on, or no statement."""
+        self.was_reset = False
+        if sql is not None:
+            self.sql = sql
+            self._last_row.clear()
+            # This callback is a C function, so that no signal handler can raise before the row is recorded.
+            db.trace_v2(apsw.SQLITE_TRACE_ROW, self._last_row.append, id="row")
+            db.trace_v2(apsw.SQLITE_TRACE_PROFILE, self._on_end, id="end")
+        elif self.sql is not None:
+            db.trace_v2(0, None, id="row")
+            db.trace_v2(0, None, id="end")
+            self.sql = None
+
+    def _on_end(self, event: dict[str, Any]) -> None:
+        # Virtual tables run statements of their own, and a statement ends without a row if its schema has changed.
+        if event["sql"] == self.sql and self._last_row and self._last_row[0]["id"] == event["id"]:
+            self.was_reset = True
+
+
 class UnreportedErrors:
     """Runs the statements of a connection that has a collation or a window function."""
 
@@ -36,11 +68,10 @@ class UnreportedErrors:
         self._file = file
         self.needs_rollback = False
         """Whether the transaction holds changes of a failed statement. Each of its savepoints is older than these."""
-        self.progress_handler: tuple[Callable[[], bool] | None, int] = (None, 1)
-        """The program's progress handler, and its interval."""
         self._is_write = False
-        self._checks_each_step = False
-        db.set_commit_hook(lambda: file.write_error is not None)
+        self._has_started = False
+        self._watch = watch = _ResetWatch()
+        db.set_commit_hook(lambda: file.write_error is not None or watch.was_reset)
 
     def check_statement(self, keyword: str) -> None:
         """Raise TransactionAborted if a rollback must precede a statement of this kind."""
@@ -51,11 +82,12 @@ class UnreportedErrors:
     def run(self, step: Callable[[], T], keyword: str, *, is_nested: bool) -> T:
         """Call `step`. is_nested: whether a user-defined function of another statement has issued the statement."""
         db = self._db
-        was_write, checked_each_step = self._is_write, self._checks_each_step
+        was_write, had_started = self._is_write, self._has_started
+        outer_sql = self._watch.sql if is_nested else None
         # VACUUM calls no commit hook, but prepares a further internal statement after it has copied the indexes.
         needs_authorizer = keyword == "VACUUM" and db.authorizer is None
         try:
-            self._is_write = False
+            self._is_write = self._has_started = False
             if needs_authorizer:
                 db.authorizer = lambda *_: apsw.SQLITE_OK
             result = step()
@@ -67,10 +99,8 @@ class UnreportedErrors:
                     self.needs_rollback = db.in_transaction
             raise
         finally:
-            self._is_write = was_write
-            if self._checks_each_step and not checked_each_step:
-                self._checks_each_step = False
-                db.set_progress_handler(*self.progress_handler)
+            self._is_write, self._has_started = was_write, had_started
+            self._watch.follow(db, outer_sql)
             if needs_authorizer:
                 db.authorizer = None
         if keyword.startswith("ROLLBACK"):
@@ -81,21 +111,18 @@ class UnreportedErrors:
         """Examine the statement that SQLite is about to run."""
         self._is_write = not cursor.is_readonly
         if self._is_write and not self._db.in_transaction and cursor.description:
-            self._check_each_step()
+            self._watch.follow(self._db, cursor.sql)
 
-    def _check_each_step(self) -> None:
-        """Make SQLite call a progress handler before it delivers the first row of a RETURNING clause.
-
-        APSW would otherwise set the exception aside to reset the statement, which commits it.
-        """
-        handler, interval = self.progress_handler
-        steps = count(1)
-        self._checks_each_step = True
-        self._db.set_progress_handler(bool if handler is None else lambda: next(steps) % interval == 0 and handler(), 1)
+    def on_started(self) -> None:
+        """Note that the statement has reached its first row. A write has made all its comparisons by then."""
+        self._has_started = True
+        self._watch.follow(self._db, None)
 
     def _may_be_unreported(self, error: BaseException) -> bool:
         if isinstance(error, apsw.Error):
             return is_marked_unreported(error)
         if type(error) is sqlite3.OperationalError:  # the cursor translates the error for text that is not UTF-8
-            return isinstance(error.__context__, UnicodeDecodeError)
+            return isinstance(error.__context__, UnicodeDecodeError) and not self._has_started
+        if isinstance(error, UnicodeDecodeError):  # after the start, the text is that of a returned row
+            return not self._has_started
         return not isinstance(error, sqlite3.Error)

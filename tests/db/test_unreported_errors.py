@@ -248,3 +248,79 @@ def test_healthy_writes_commit_and_keep_the_interval_of_the_progress_handler(db:
     with pytest.raises(sqlite3.OperationalError, match="interrupted"):
         db.execute(f"{INSERT} RETURNING name")
     assert db.execute("SELECT 1").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("begin", ["", "BEGIN"])
+@pytest.mark.parametrize("method", ["execute", "executemany", "executescript"])
+def test_returned_invalid_text_keeps_the_write(db: Connection, begin: str, method: str) -> None:
+    """The same happens on a connection without collations."""
+    db.autocommit = True
+    db.execute(begin)
+    arguments = [[()]] if method == "executemany" else []
+    with pytest.raises((sqlite3.OperationalError, UnicodeDecodeError), match="decode"):
+        getattr(db, method)("UPDATE t SET v = 1 RETURNING CAST(x'ff' AS TEXT)", *arguments)
+    assert not db.needs_rollback
+    if begin:
+        db.execute("COMMIT")
+    assert db.execute("SELECT * FROM t").fetchall() == [(1, 1)]
+
+
+def test_rows_of_other_statements_do_not_prevent_a_commit(db: Connection) -> None:
+    db.create_function("nested", 0, lambda: db.execute("INSERT INTO own VALUES ('a') RETURNING 0").fetchone()[0])
+    db.executescript("CREATE VIRTUAL TABLE words USING fts5(word); INSERT INTO words VALUES ('one')")
+    for condition in ("nested()", "v IN (SELECT word FROM words('one'))"):
+        assert db.execute(f"DELETE FROM t WHERE {condition} RETURNING v").fetchall() == []
+    assert db.execute("SELECT * FROM own").fetchall() == [("a",)]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [f"{INSERT} WHERE nested() RETURNING 1", f" ; /* é */ {INSERT} RETURNING 1 ; -- end", f"{INSERT} RETURNING 1\n"],
+)
+def test_nested_statements_and_comments_do_not_hide_the_failure(db: Connection, collation: Collation, sql: str) -> None:
+    db.create_function("nested", 0, lambda: db.execute("UPDATE t SET v = 1 RETURNING v").fetchone()[0])
+    before = content_of(db)
+    for run in (db.execute, db.executescript):
+        collation.fail_with(ValueError)
+        with pytest.raises(sqlite3.OperationalError, match="collation raised"):
+            run(sql)
+        assert content_of(db) == before
+
+
+def test_virtual_table_does_not_hide_the_failure(db: Connection, collation: Collation) -> None:
+    db.execute("CREATE VIRTUAL TABLE words USING fts5(word)")
+    db.execute("CREATE TRIGGER copy AFTER INSERT ON users BEGIN INSERT INTO words VALUES (new.name); END")
+    before = content_of(db)
+    collation.fail_with(ValueError)
+    with pytest.raises(sqlite3.OperationalError, match="collation raised"):
+        db.execute(f"{INSERT} RETURNING name")
+    assert content_of(db) == before
+
+
+def test_statement_is_checked_after_a_change_of_the_schema(db: Connection, collation: Collation) -> None:
+    sql = f"{INSERT} WHERE ? RETURNING name"
+    for number in range(2):
+        assert db.execute(sql, [False]).fetchall() == []
+        db.execute(f"CREATE TABLE later_{number} (v)")
+    before = content_of(db)
+    collation.fail_with(ValueError)
+    with pytest.raises(sqlite3.OperationalError, match="collation raised"):
+        db.execute(sql, [True])
+    assert content_of(db) == before
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # APSW raises only the first exception
+def test_second_exception_during_the_reset_commits_nothing(
+    db: Connection, collation: Collation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The handler of a signal that arrives after the collation has failed runs in the next callback."""
+
+    def interrupt(*_: object) -> None:
+        raise Stop
+
+    monkeypatch.setattr("geraft.db.unreported_errors._ResetWatch._on_end", interrupt)
+    before = content_of(db)
+    collation.fail_with(ValueError)
+    with pytest.raises((sqlite3.OperationalError, Stop)):
+        db.execute(f"{INSERT} RETURNING name")
+    assert content_of(db) == before

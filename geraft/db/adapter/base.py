@@ -16,7 +16,7 @@ from typing import Any, Literal, Self, TypeVar
 import apsw
 from gevent import getcurrent
 
-from geraft.db.adapter.callbacks import Callback, Tracer
+from geraft.db.adapter.callbacks import Callback, StatementObserver, Tracer
 from geraft.db.adapter.errors import call_translating
 from geraft.db.adapter.statements import ParsedStatement, parse_statement
 from geraft.db.adapter.turns import Turns, call_if_idle, in_turn
@@ -49,8 +49,8 @@ class BaseConnection:
     _turns: Turns = {}  # noqa: RUF012
     # The only native thread that may use the connection, or None for any.
     _thread_id: int | None = None
-    # A subclass sets this to see each statement after SQLite has prepared it, and before it runs.
-    _on_prepared: Callable[[apsw.Cursor], None] | None = None
+    # A subclass sets this to follow the start of each statement.
+    _observer: StatementObserver | None = None
 
     def __init__(
         self,
@@ -197,7 +197,7 @@ class BaseConnection:
             self._check_open()
 
     def _new_tracer(self) -> Tracer:
-        self._tracer = Tracer(self._trace, self._on_prepared)
+        self._tracer = Tracer(self._trace, self._observer)
         return self._tracer
 
     @in_turn
@@ -210,7 +210,10 @@ class BaseConnection:
             raw = self._db.cursor()
             try:
                 raw.exec_trace = tracer
-                deque(raw.execute(statement.sql), 0)
+                raw.execute(statement.sql)
+                if tracer.observer is not None:
+                    tracer.observer.on_started()
+                deque(raw, 0)
             finally:
                 raw.close(True)
 

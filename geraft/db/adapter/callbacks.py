@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import update_wrapper
-from typing import Any
+from typing import Any, Protocol
 
 import apsw
 
@@ -183,12 +183,20 @@ def wrap_progress_handler(handler: Callback) -> Callable[[], bool]:
     return call
 
 
+class StatementObserver(Protocol):
+    def on_prepared(self, cursor: apsw.Cursor) -> None:
+        """Called before each attempt to run a statement."""
+
+    def on_started(self) -> None:
+        """Called when a statement that may return rows has reached its first row or its end without an error."""
+
+
 class Tracer:
     """APSW's execution tracer for one statement. It calls the trace callback only once, even if the statement is
-    retried. It calls on_prepared before each attempt."""
+    retried."""
 
-    def __init__(self, callback: Callback | None, on_prepared: Callable[[apsw.Cursor], None] | None = None) -> None:
-        self._on_prepared = on_prepared
+    def __init__(self, callback: Callback | None, observer: StatementObserver | None = None) -> None:
+        self.observer = observer
         self._callback = callback
         self.was_prepared = False
 
@@ -199,8 +207,8 @@ class Tracer:
                 self._callback(_expand_sql(cursor))
             except Exception as error:
                 _report(error, self._callback)
-        if self._on_prepared is not None:
-            self._on_prepared(cursor)
+        if self.observer is not None:
+            self.observer.on_prepared(cursor)
         return True
 
 

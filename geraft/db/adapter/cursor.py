@@ -484,6 +484,8 @@ def _describe_and_run(
 
     raw.exec_trace = describe
     raw.execute(statement.sql, bindings)
+    if tracer.observer is not None:
+        tracer.observer.on_started()
     return columns
 
 
