@@ -17,6 +17,8 @@ history         method_calls: decodes the commands that feeds return
 link            ClusterLink: sends calls to the cluster, through a node or a client
 versions        choice of the command version to send during a rolling upgrade
 abilities       the methods and types that a process supports, for ranking the processes of a directory
+edit_check      warns about an edited class that a running node does not use
+class_outline   compares two definitions of a class, to detect an edit within one process
 command_future  CommandFuture: the pending result of an asynchronous command
 batch_sender    BatchSender: sends asynchronous commands in batches
 app             ObjectApp: runs the object as the state machine of a node
@@ -24,7 +26,10 @@ extension       ObjectExtension: the hooks by which the node serves the object
 state_machine/  the parts of ObjectApp: dispatch, undo, snapshots and hashes
 user_code       UserCode: the user's methods, and whether a snapshot would keep what they did
 outer_state     OuterState: finds class attributes and global variables that commands change
+lazy_set_up     recognises the functions that set a global variable at its first use
 carried_variables  CarriedVariables: puts these variables into snapshots, and sets them at an installation
+declaration     finds the variables that a class lists in replicated_variables
+declared_variables  DeclaredVariables: treats the listed variables as part of the state
 shared_values   the values that these variables share with the object
 replay_check    ReplayCheck: compares a replay with the outcomes of the first run
 outcome_record  OutcomeRecord: the files that hold these outcomes

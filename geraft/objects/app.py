@@ -60,6 +60,8 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         self._next_deadline: Callable[[Any], float | None] | None = getattr(kind, "next_deadline", None)
         self._user_code = UserCode(kind)
         self._carried = self._user_code.carried
+        if self._user_code.declared:
+            live.add_variables(self._user_code.declared)
         self._unknown_commands = UnknownCommandGuard(log)
         self._last = LastEntries()
         self._methods = MethodTable(kind)
@@ -321,12 +323,16 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
 
     def restore(self, snapshot: bytes | None) -> None:
         snapshot, rows = (None, {}) if snapshot is None else split_rows(snapshot)
-        state = self._live.decode(snapshot)
+        state = None if snapshot is None else self._live.decode(snapshot)
         with self._live.lock:
-            has_moved_attributes = self._carried.install(rows, state)
-            self._live.replace(state)
-            if has_moved_attributes:
-                snapshot = self._live.encode()  # an undo must keep them
+            if state is None:
+                self._carried.unplaced.clear()
+                self._live.reset()
+            else:
+                has_moved_attributes = self._carried.install(rows, state)
+                self._live.replace(state)
+                if has_moved_attributes:
+                    snapshot = self._live.encode()  # an undo must keep them
             self._live.note_restored(snapshot)
             self._undo.reset(snapshot)
             self._copier.reset(snapshot)

@@ -20,7 +20,7 @@ import msgpack
 from geraft.common.logs import Logger
 from geraft.errors import StorageCorrupt
 from geraft.objects.outer_state import OuterState, Variable
-from geraft.objects.shared_values import find_links, private_copy, share_again
+from geraft.objects.shared_values import Link, find_links, private_copy, share_again
 from geraft.objects.snapshots import DELETE, VARIABLES, apply_piece, is_mutable, pieces_of
 from geraft.objects.values import ClassMismatch, Malformed, Unserializable, pack, unpack_stream
 
@@ -106,12 +106,7 @@ class CarriedVariables:
             vars(state)[name] = _decode(self.unplaced.pop((OF_OBJECT, name))).get(name, vars(state)[name])
         keys = set(self.unplaced)
         self.place()
-        placed = self._values_of(keys - self.unplaced.keys())
-        roots = vars(state) | placed
-        share_again(roots, links)
-        for key, value in placed.items():
-            if roots[key] is not value:
-                self._outer.assign(self._variable_of(*key), roots[key])
+        self._share_again(keys - self.unplaced.keys(), state, links)
         for owner, name in self.unplaced:
             log.warning(
                 "the snapshot has a value for %s, which the program has not defined. Later snapshots keep the value,"
@@ -120,18 +115,28 @@ class CarriedVariables:
             )
         return bool(moved)
 
+    def _share_again(self, keys: Iterable[tuple[str, str]], state: Any, links: list[Link]) -> None:
+        values = self._values_of(keys)
+        roots = vars(state) | values
+        share_again(roots, links)
+        for key, value in values.items():
+            if roots[key] is not value:
+                self._outer.assign(self._variable_of(*key), roots[key])
+
+    def _can_place(self, variable: Variable) -> bool:
+        return self._outer.can_hold_data(variable)
+
     def place(self) -> None:
         """Set those of the unplaced variables that are defined by now, for example below geraft.open."""
-        outer = self._outer
         for (owner, name), encoded in list(self.unplaced.items()):
             variable = self._variable_of(owner, name)
-            if outer.can_hold_data(variable):
+            if self._can_place(variable):
                 try:
                     self._set(variable, _decode(encoded))
                 except ClassMismatch as error:
                     error.add_note(f"The value is in {variable}. If that is a mere cache, give it another name.")
                     raise
-                outer.mark_as_changed(variable)
+                self._outer.mark_as_changed(variable)
                 del self.unplaced[owner, name]
 
     def _variable_of(self, owner: str, name: str) -> Variable:
@@ -154,16 +159,17 @@ class CarriedVariables:
         if type(value) is bytes and type(present) is bytearray:
             present[:] = value
         elif is_mutable(value) and isinstance(present, type(value)) and not self._outer.is_assigned(variable):
-            _refill(present, value)
+            refill(present, value)
         else:
             self._outer.assign(variable, value)
 
 
-def _refill(container: Any, content: Any) -> None:
+def refill(container: Any, content: Any) -> None:
+    """Replace the items of a container, or the fields of a dataclass."""
     if isinstance(content, dict | set):
         container.clear()
         container.update(content)
-    elif isinstance(content, list | deque):
+    elif isinstance(content, list | deque | bytearray):
         container.clear()
         container.extend(content)
     else:

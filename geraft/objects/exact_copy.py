@@ -13,25 +13,43 @@ from types import FunctionType
 from typing import Any
 
 
-class ExactCopy:
-    """Raises the errors of pickle. Classes and functions are kept by reference, as their names may not find them."""
+class ExactValues:
+    """Raises the errors of pickle. Classes and functions are kept by reference, as their names may not find them.
 
-    def __init__(self, state: Any) -> None:
+    copied_ids: a set that receives the id() of each copied container.
+    """
+
+    def __init__(self, values: dict[Any, Any], copied_ids: set[int] | None = None) -> None:
         file = BytesIO()
         pickler = _Pickler(file, pickle.HIGHEST_PROTOCOL)
         self._kept = pickler.kept = []
-        pickler.dump(vars(state))
+        pickler.dump(values)
+        if copied_ids is not None:
+            copied_ids.update(pickler.memo.copy())
         self._pickled = file.getvalue()
-        self._time, self._versions = state.context.time, dict(state.context.versions)
         self.size_bytes = len(self._pickled)
+
+    def load(self) -> dict[Any, Any]:
+        """Return a new copy of the values."""
+        unpickler = _Unpickler(BytesIO(self._pickled))
+        unpickler.kept = self._kept
+        values: dict[Any, Any] = unpickler.load()
+        return values
+
+
+class ExactCopy:
+    """The attributes and the context of an object. Raises the errors of pickle."""
+
+    def __init__(self, state: Any) -> None:
+        self._attributes = ExactValues(vars(state))
+        self._time, self._versions = state.context.time, dict(state.context.versions)
+        self.size_bytes = self._attributes.size_bytes
 
     def load(self, make: Callable[[], Any]) -> Any:
         """Return a new object with the copied state."""
-        unpickler = _Unpickler(BytesIO(self._pickled))
-        unpickler.kept = self._kept
         state = make()
         vars(state).clear()
-        vars(state).update(unpickler.load())
+        vars(state).update(self._attributes.load())
         state.context.time, state.context.versions = self._time, dict(self._versions)
         return state
 

@@ -1,4 +1,8 @@
-"""OuterState: finds class attributes and global variables that commands change."""
+"""OuterState: finds class attributes and global variables that commands change.
+
+The search serves classes without the keyword `replicated_variables`. It is frozen: programs rely on what it finds, and
+a class for which it is wrong declares its variables.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,9 @@ from weakref import WeakKeyDictionary
 from zlib import crc32
 
 import msgpack
+
+from geraft.objects.lazy_set_up import NamesInFunction, find_set_up, repeat_set_up, share_a_value
+from geraft.objects.shared_values import find_links
 
 CONTAINERS = (list, dict, set, deque, tuple, frozenset, bytearray)
 VALUE_MODULES = ("datetime", "decimal", "uuid", "fractions")
@@ -36,6 +43,11 @@ class Variable(NamedTuple):
     def is_of_class(self) -> bool:
         return not self.owner.endswith(":")
 
+    @property
+    def entry(self) -> str:
+        """The variable as it is written in `replicated_variables`."""
+        return f"{self.owner}{'.' if self.is_of_class else ''}{self.name}".removeprefix(":")
+
     def __str__(self) -> str:
         module, _, kind = self.owner.partition(":")
         if kind:
@@ -50,9 +62,12 @@ class FirstDict(NamedTuple):
     default_factory: Any = None
 
 
-_by_class: WeakKeyDictionary[type, tuple[list[Variable], dict[Variable, FirstDict]]] = WeakKeyDictionary()
-"""The changed variables and their first dicts outlive a node, as the variables do. The next node of the process may
-replay the same commands, and see no change."""
+SetUps = dict[Variable, frozenset[Variable]]
+"""The global variables that hold lazy set-up, each with the variables that its set-up function uses."""
+
+_by_class: WeakKeyDictionary[type, tuple[list[Variable], dict[Variable, FirstDict], SetUps]] = WeakKeyDictionary()
+"""These findings outlive a node, as the variables do. The next node of the process may replay the same commands, and
+see no change."""
 
 
 class _Seen(NamedTuple):
@@ -67,7 +82,7 @@ class OuterState:
     application's functions and classes that the commands name.
 
     Only a change between begin_batch() and end_batch() counts, and an assignment only if that code has one to this
-    name. So the rest of the program may set these variables.
+    name. So the rest of the program may set these variables. Lazy set-up does not count either.
 
     changed: the variables that commands have changed, in the order in which they were found.
     """
@@ -76,6 +91,8 @@ class OuterState:
         self._kind = kind
         self._functions = list(functions)
         self._owners: dict[str, Any] = {}  # classes, and the dicts of modules
+        self._declared_owners: dict[str, Any] = {}
+        self._names_in: dict[FunctionType, NamesInFunction] = {}
         self._dotted_owners: set[str] = set()  # those whose variables the code may name as attributes
         self._namespaces: list[Mapping[str, Any]] = []
         self._variables: dict[Variable, Mapping[str, Any]] = {}
@@ -85,7 +102,7 @@ class OuterState:
         self._seen_owners: set[str] = set()
         self._seen: dict[Variable, _Seen] = {}
         self._is_in_batch = False
-        self.changed, self._first_dicts = _by_class.setdefault(kind, ([], {}))
+        self.changed, self._first_dicts, self._set_ups = _by_class.setdefault(kind, ([], {}, {}))
 
     # Changes
 
@@ -97,22 +114,25 @@ class OuterState:
     def end_batch(self) -> None:
         self._is_in_batch = False
         if self._variables or self._names_count != sum(map(len, self._namespaces)):
-            self.mark_as_changed(*self._look())
+            self._note_changes(self._look())
 
     def check_large_values(self) -> None:
         """Compare the contents of the large values, too."""
         if not self._is_in_batch:
             self._look()
-        self.mark_as_changed(*self._look(is_thorough=True))
+        self._note_changes(self._look(is_thorough=True))
 
     def mark_as_changed(self, *variables: Variable) -> None:
         self.changed += [variable for variable in variables if variable not in self.changed]
 
-    def _look(self, *, is_thorough: bool = False) -> list[Variable]:
-        """Return the variables that have changed since the last call, unless they are in `changed` already."""
+    def _look(self, *, is_thorough: bool = False) -> dict[Variable, bool]:
+        """Return the variables that have changed since the last call, unless they are in `changed` already.
+
+        The value for each variable is whether it was None before.
+        """
         self._find_new_variables()
         known_owners, self._seen_owners = self._seen_owners, set(self._owners)
-        changed = []
+        changed = {}
         for variable, namespace in self._variables.items():
             value: Any = namespace.get(variable.name)
             before = self._seen.get(variable)
@@ -127,10 +147,108 @@ class OuterState:
             else:
                 is_changed = before.checksum != now.checksum
             if is_changed and (self.is_assigned(variable) or (before is not None and before.value is value)):
-                changed.append(variable)
+                changed[variable] = before is not None and before.value is None
         return changed
 
+    # Lazy set-up
+
+    def _note_changes(self, changes: dict[Variable, bool]) -> None:
+        """Mark the variables that _look() has returned as changed, except those that hold lazy set-up."""
+        if not changes:
+            return
+        by_setter: dict[FunctionType, list[Variable]] = {}
+        for variable, was_none in changes.items():
+            setter = find_set_up(variable.name, self._variables[variable], self._names_in) if was_none else None
+            if setter is None:
+                self.mark_as_changed(variable)
+            else:
+                by_setter.setdefault(setter, []).append(variable)
+        unproven = dict(changes)
+        try:
+            for setter, variables in by_setter.items():
+                search = OuterState(self._kind, [setter])
+                search._find_new_variables()
+                if self._is_repeatable(setter, variables, search):
+                    for variable in variables:
+                        self._set_ups[variable] = frozenset(search._variables)
+                        del unproven[variable]
+        finally:  # also after an interrupt, as _look() reports each change only once
+            self.mark_as_changed(*unproven)
+        self._mark_dependent_set_ups()
+
+    def _is_repeatable(self, setter: FunctionType, variables: list[Variable], search: OuterState) -> bool:
+        """Return whether the function gives the variables their present values again, as a new process needs it to.
+
+        Only a second run shows that: the command that has called the function may have changed its result since.
+        search: the search that began at this function.
+        """
+        values = {one.name: self._variables[one].get(one.name) for one in variables}
+        helpers = [one for one in search._names_in if one is not setter and one.__globals__ is setter.__globals__]
+        # The second run must change neither state nor the real values, and must not open a second connection.
+        if (
+            any(one in self.changed for one in search._variables)
+            or any(values.keys() & search._names_in[helper].read for helper in helpers)
+            or not self._is_only_data(values)
+        ):
+            return False
+        # A function that reads its variable may be a counter, which only a further call reveals.
+        times = 2 if values.keys() & self._names_in[setter].read else 1
+        return all(
+            self._content_of(repeated) == self._content_of(values) and not share_a_value(values, repeated)
+            for repeated in repeat_set_up(setter, values, times)
+        )
+
+    def _is_only_data(self, value: Any) -> bool:
+        """Return whether _content_of() covers the whole value, so that it holds no object of a library."""
+
+        def data_of(part: Any) -> Any:
+            if (data := self._data_of(part)) is None:
+                raise TypeError
+            return data
+
+        try:
+            msgpack.packb(value, default=data_of)
+        except Exception:  # as in _content_of
+            return False
+        return True
+
+    def check_set_ups(self, state: Any) -> None:
+        """Mark lazy set-up as changed if it shares a value with the state, through which commands may change it."""
+        if set_ups := [one for one in self._set_ups if one not in self.changed]:
+            rest = vars(state) | self._values_of(self.changed)
+            for path, source in find_links(rest, self._values_of(set_ups)):
+                if source[0] in rest:
+                    self.mark_as_changed(path[0])
+            self._mark_dependent_set_ups()
+
+    def _mark_dependent_set_ups(self) -> None:
+        """Mark lazy set-up as changed if it was computed from state, or if a stored flag may record it as done."""
+        if self._set_ups and bool in map(type, self._values_of(self.changed).values()):
+            self.mark_as_changed(*self._set_ups)
+        while dependent := [one for one, used in self._set_ups.items() if not used.isdisjoint(self.changed)]:
+            self.mark_as_changed(*dependent)
+            for variable in dependent:
+                del self._set_ups[variable]
+
+    def _values_of(self, variables: list[Variable]) -> dict[Any, Any]:
+        return {one: self.namespace_of(one).get(one.name) for one in variables}
+
     # Access to the variables
+
+    def find_owner(self, module: str, class_name: str) -> Any:
+        """Return a class that the commands use, or for "" the dict of a module; None if the search has not found it."""
+        self._find_new_variables()
+        return self._owners.get(f"{'' if module == self._kind.__module__ else module}:{class_name}")
+
+    def owner_of(self, variable: Variable) -> Any:
+        return self._owners[variable.owner]
+
+    def add_variable(self, owner: Any, name: str) -> Variable:
+        """Make a declared variable accessible. owner: its class, or the dict of its module."""
+        variable = Variable(self._owner_name(owner), name)
+        self._owners[variable.owner] = self._declared_owners[variable.owner] = owner
+        self.first_dict(variable)
+        return variable
 
     def class_attribute(self, name: str) -> Variable:
         """Return the attribute that the replicated class has or inherits under this name. It need not exist."""
@@ -195,11 +313,16 @@ class OuterState:
             for value in waiting:
                 visited[id(value)] = value
                 if type(value) is FunctionType and self._is_application(value.__globals__.get("__name__")):
+                    in_function = self._names_in[value] = NamesInFunction(set(), set())
                     for step in _steps_of(value.__code__):
                         is_global = "GLOBAL" in step.opname
                         (global_names if is_global else attributes).add(step.argval)
                         if step.opname.startswith(("STORE_", "DELETE_")):
                             (self._assigned_globals if is_global else self._assigned_attributes).add(step.argval)
+                            if is_global:
+                                in_function.assigned.add(step.argval)
+                        else:
+                            in_function.read.add(step.argval)
                     places[id(value.__globals__)] = value.__globals__, global_names
                 elif issubclass(type(value), type) and self._is_application(value.__module__):
                     places[id(value)] = value, attributes
@@ -220,7 +343,7 @@ class OuterState:
             ]
         # A variable that was deleted stays, so that its deletion counts as a change.
         self._variables |= {one: namespace for one, namespace in found.items() if not _code_in(namespace.get(one.name))}
-        self._owners = {self._owner_name(owner): owner for owner, _ in places.values()}
+        self._owners = {self._owner_name(owner): owner for owner, _ in places.values()} | self._declared_owners
         self._dotted_owners = {self._owner_name(owner) for owner, names in places.values() if names is attributes}
         self._namespaces = [_namespace_of(owner) for owner, _ in places.values()]
         self._names_count = sum(map(len, self._namespaces))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from inspect import getattr_static
+from inspect import getattr_static, signature
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
@@ -22,6 +22,7 @@ RESERVED_NAMES = ("context", "node", "over", "wait_until_applied", "with_options
 """Attributes of the base class, which a subclass can't use for its state."""
 NODE_HOOKS = ("time_passed", "next_deadline", "state_hash")
 """Optional methods of a class that the nodes call."""
+VARIABLES_KEYWORD = "replicated_variables"
 
 
 class ReplicatedObject:
@@ -62,6 +63,11 @@ class ReplicatedObject:
 
     The keyword in `class Bank(ReplicatedObject, name="Bank")` sets the name of the class in the log and in snapshots.
     Keep this name when you rename the class.
+
+    The keyword `replicated_variables=["RATES", "Bank.last_id", "other_module:NAME"]` declares the global variables and
+    class attributes that are part of the state. Snapshots and backups contain exactly these variables, and a failed
+    call is undone in them. An empty list declares that all state is in the object. A subclass inherits the list, and
+    can add to it. geraft.open raises ConfigError if a variable is not defined, or if its value can't be stored.
 
     A call is refused if it is larger than Config.message_bytes_max, or if its arguments contain:
 
@@ -107,7 +113,7 @@ class ReplicatedObject:
     cases:
 
     - The object refers to the same value twice, or holds a value that can't be stored.
-    - A command has changed a class attribute or a global variable (docs/objects.md).
+    - The class has no `replicated_variables`, and a command has changed a class attribute or a global variable.
     - A type was registered after the call of geraft.open.
     - A call was refused or has failed, and the consumer of a feed has not yet confirmed that it has processed that
       call.
@@ -122,11 +128,15 @@ class ReplicatedObject:
     _geraft_name: ClassVar[str] = ""
     _geraft_methods: ClassVar[Mapping[str, Method[..., Any]]] = {}
     """The commands and queries of the class, by attribute name."""
+    _geraft_variables: ClassVar[tuple[str, ...] | None] = None
+    """The list `replicated_variables` of this class, without those of its bases; None if none of them has one."""
     _geraft_make_adapter: ClassVar[Callable[..., Any] | None] = None
     """A function that to_raft_app() calls with the ObjectApp and the repository to create the RaftApp; None to use
     the default adapter."""
 
     def __init_subclass__(cls, *, name: str = "", **others: Any) -> None:
+        if VARIABLES_KEYWORD in others and not _has_mixin_with_keyword(cls):
+            cls._geraft_variables = _checked_variables(cls, others.pop(VARIABLES_KEYWORD))
         super().__init_subclass__(**others)
         if LINK in vars(cls):
             return  # a stand-in has the methods of its class already
@@ -295,6 +305,22 @@ class ReplicatedObject:
     def _geraft_link_or_none(self) -> ClusterLink | None:
         link: ClusterLink | None = vars(self).get(LINK)
         return link
+
+
+def _has_mixin_with_keyword(kind: type) -> bool:
+    """Return whether a base after ReplicatedObject takes VARIABLES_KEYWORD for a purpose of its own."""
+    mixins = kind.__mro__[kind.__mro__.index(ReplicatedObject) + 1 :]
+    hooks = [getattr(mixin.__init_subclass__, "__func__", None) for mixin in mixins]
+    return any(VARIABLES_KEYWORD in signature(hook).parameters for hook in hooks if hook is not None)
+
+
+def _checked_variables(kind: type, entries: object) -> tuple[str, ...]:
+    if not isinstance(entries, list | tuple) or not all(isinstance(entry, str) and entry for entry in entries):
+        raise ConfigError(
+            f"{VARIABLES_KEYWORD} of {kind.__name__} must be a list of names in quotes: write it like"
+            f' {VARIABLES_KEYWORD}=["PRICES", "{kind.__name__}.orders"]'
+        )
+    return tuple(entries)
 
 
 def _methods_of(kind: type) -> dict[str, Method[..., Any]]:

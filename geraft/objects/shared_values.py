@@ -57,6 +57,11 @@ def find_links(attributes: dict[Any, Any], variables: dict[Any, Any]) -> list[Li
     return links
 
 
+def holds_any(attributes: dict[Any, Any], ids: set[int]) -> bool:
+    """Return whether the id() of a mutable value in the attributes is among `ids`."""
+    return any(id(value) in ids for _, value in _mutable_values(attributes))
+
+
 def share_again(roots: dict[Any, Any], links: list[Link]) -> None:
     """Let the places of each link hold one value. roots: the attributes and the variables, by their keys.
 

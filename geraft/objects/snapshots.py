@@ -236,11 +236,19 @@ def has_snapshot_methods(kind: type) -> bool:
 
 def items_of(snapshot: bytes) -> dict[str, Any]:
     """Return the state in a snapshot as a flat dict, for comparing two snapshots. The dict has an item for each
-    attribute, and for each key of a dict attribute."""
+    attribute or variable, and for each key of a dict in one of them."""
+    return _items_in(islice(unpack_stream(BytesIO(snapshot)), 1, None))
+
+
+def _items_in(records: Iterator[Any]) -> dict[str, Any]:
     items: dict[str, Any] = {}
-    records = unpack_stream(BytesIO(snapshot))
-    next(records, None)
     for kind, attribute, value in records:
+        if attribute == VARIABLES:
+            for owner, name, encoded in value:
+                pieces = (piece for piece in unpack_stream(BytesIO(encoded)) if piece[1] == name)
+                items |= {
+                    f"{key} of {owner.strip(':') or 'the program'}": part for key, part in _items_in(pieces).items()
+                }
         if attribute in (TIME, VERSIONS, OMITTED, VARIABLES):
             continue
         if kind == ADD and isinstance(value, list) and isinstance(items.get(attribute), dict):
@@ -267,13 +275,14 @@ def check_round_trip(state: Any) -> None:
             layer = [part for whole in layer if type(whole) not in PLAIN for part in parts_of(whole)]
 
 
-def check_unshared(state: Any, parts_max: int | None) -> None:
+def check_unshared(state: Any, parts_max: int | None, *, allows_sharing: bool = False) -> None:
     """Raise Unserializable if a snapshot would not restore the state faithfully.
 
     That is the case if a mutable value is referenced twice, because it would be restored as two separate values, or if
     a value would be restored as another type.
 
     parts_max: the maximum number of values to visit; None to visit all.
+    allows_sharing: whether to check only the types.
     """
     seen: set[int] = set()
     left = parts_max or sys.maxsize
@@ -286,7 +295,7 @@ def check_unshared(state: Any, parts_max: int | None) -> None:
                 raise Unserializable(
                     f"the attribute {attribute} holds a datetime that would lose its zone {part.tzinfo}"
                 )
-            if is_mutable(part):
+            if is_mutable(part) and not allows_sharing:
                 if id(part) in seen:
                     raise Unserializable(
                         f"the attribute {attribute} holds a {type(part).__name__} that is referenced twice, which would"

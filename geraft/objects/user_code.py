@@ -8,6 +8,7 @@ from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.objects.carried_variables import CarriedVariables, Rows
+from geraft.objects.declared_variables import DeclaredVariables
 from geraft.objects.outer_state import OuterState, Variable
 from geraft.objects.registry import by_name
 from geraft.objects.snapshots import check_unshared, has_snapshot_methods
@@ -29,6 +30,8 @@ class UserCode:
 
     commands: the user's commands.
     has_time_passed, has_snapshot: whether the user has written these methods.
+    is_searched: whether the class lacks `replicated_variables`, so that `outer` has to watch its commands.
+    declared: the variables in that list; None if there are none.
     """
 
     def __init__(self, kind: type[Any]) -> None:
@@ -38,7 +41,11 @@ class UserCode:
         self.has_snapshot = has_snapshot_methods(kind) and is_user_code(kind.snapshot)
         functions = [method.function for method in self.commands]
         self.outer = OuterState(kind, [*functions, kind.time_passed] if self.has_time_passed else functions)
-        self.carried = CarriedVariables(self.outer)
+        self.is_searched = kind._geraft_variables is None
+        declared = None if self.is_searched else DeclaredVariables(kind, self.outer)
+        self.carried = declared or CarriedVariables(self.outer)
+        self.declared = declared if declared and declared.keys else None
+        self._class_name = kind.__name__
         self._reported_count = 0
         self._known_types = set(by_name)
         self._reported: set[str] = set()
@@ -48,7 +55,7 @@ class UserCode:
 
     @property
     def has_unreported_variables(self) -> bool:
-        return len(self.outer.changed) > self._reported_count
+        return self.is_searched and len(self.outer.changed) > self._reported_count
 
     def report_variables(self) -> None:
         """Log the variables outside the object that commands have changed. The caller holds the object's lock."""
@@ -59,11 +66,19 @@ class UserCode:
 
     def describe_variables(self) -> str:
         """Return a warning that names the variables outside the object that commands have changed; "" for none."""
-        if not self.outer.changed or self.carried.left_out:
-            return self._describe_left_out()
+        if not self.is_searched or not self.outer.changed:
+            return ""
+        return self._describe_left_out() or (
+            f"commands change {_names_of(self.outer.changed)}, which snapshots contain. {self._describe_choice()}"
+        )
+
+    def _describe_choice(self) -> str:
+        entries = ", ".join(f'"{variable.entry}"' for variable in self.outer.changed)
         return (
-            f"commands change {_names_of(self.outer.changed)}, which snapshots contain. However, a stop makes no"
-            " snapshot, and a failed call is not undone there: see docs/objects.md before you edit a command"
+            "Each value in a snapshot also goes into backups, and replaces the program's own value at a start. Add a"
+            f" keyword to the class {self._class_name}: replicated_variables=[{entries}] for state, or"
+            " replicated_variables=[] for settings, caches and metrics, whose stored values are then dropped. Until"
+            " then, a stop makes no snapshot. See docs/upgrades.md before you edit the class"
         )
 
     def _describe_left_out(self) -> str:
@@ -72,8 +87,7 @@ class UserCode:
             return ""
         return (
             f"commands change {_names_of(left_out)}, which no snapshot contains, as a value can't be encoded. If it"
-            " is state, add a command that copies it into an attribute of the object, and call that before the next"
-            " backup or snapshot. A stop makes no snapshot: see docs/objects.md before you edit a command"
+            f" is state, give it a supported type before the next backup or snapshot. {self._describe_choice()}"
         )
 
     def _warn_once(self, message: str) -> None:
@@ -91,11 +105,17 @@ class UserCode:
 
     def encode_variables(self, state: Any) -> Rows:
         """Return the variables for a snapshot, and warn about those that are left out. They may be mere caches."""
-        self.outer.check_large_values()
+        self._complete_search(state)
         rows = self.carried.encode(state)
         if warning := self._describe_left_out():
             self._warn_of_snapshot(state, warning)
         return rows
+
+    def _complete_search(self, state: Any) -> None:
+        """Make the checks that are too slow for each batch of entries."""
+        if self.is_searched:
+            self.outer.check_large_values()
+            self.outer.check_set_ups(state)
 
     def _warn_of_snapshot(self, state: Any, reason: str) -> None:
         self._warn_once(f"a snapshot of the {type(state).__name__} may not restore its state exactly: {reason}")
@@ -105,7 +125,7 @@ class UserCode:
 
         parts_max: as for check_unshared.
         """
-        self.outer.check_large_values()
+        self._complete_search(state)
         self.carried.encode_values()  # finds those that are left out
         if warning := self.describe_variables():  # the commands may also change a variable that was not found
             raise Unserializable(warning)
@@ -118,6 +138,8 @@ class UserCode:
             )
         if not self.has_snapshot:
             check_unshared(state, parts_max)
+        if self.declared:
+            self.declared.check_types_are_kept(parts_max)
 
 
 def _names_of(variables: Iterable[Variable]) -> str:

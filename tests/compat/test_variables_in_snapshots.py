@@ -48,3 +48,43 @@ def test_release_060_finds_the_variables_in_a_present_snapshot(tmp_path: Path, e
     earlier, present = export("d450a23", "geraft"), Path(geraft.__file__).parent.parent
     arguments = "-c", SHOP.format(base="Structures", level=6), tmp_path / "n1", *free_addresses(1)
     assert [run(source, *arguments).strip() for source in (present, earlier)] == [b"1 1", b"2 2"]
+
+
+@pytest.mark.slow
+def test_declared_class_and_release_060_open_each_others_snapshots(tmp_path: Path, export: Export) -> None:
+    earlier = export("d450a23", "geraft"), "-c", SHOP.format(base="Structures", level=6)
+    declared = SHOP.format(base='Structures, replicated_variables=["Shop.calls"]', level=6)
+    present = Path(geraft.__file__).parent.parent, "-c", declared
+    arguments = tmp_path / "n1", *free_addresses(1)
+    assert [run(*program, *arguments).strip() for program in (earlier, present, earlier)] == [b"1 1", b"2 2", b"3 3"]
+
+
+LAZY_SHOP = """
+import sys, geraft
+
+_settings = None
+
+def settings():
+    global _settings
+    if _settings is None:
+        _settings = dict(day=sys.argv[3])
+    return _settings
+
+class Shop(geraft.ReplicatedObject, {keyword}):
+    @geraft.command
+    def day(self):
+        return settings()["day"]
+
+with geraft.open(sys.argv[1], Shop, id="n1", members=dict(n1=sys.argv[2])) as shop:
+    print(shop.with_options(timeout_seconds=60).day())
+    shop.node.take_snapshot()
+"""
+
+
+@pytest.mark.slow
+def test_lazy_global_in_a_snapshot_of_060_stays_until_the_class_declares(tmp_path: Path, export: Export) -> None:
+    earlier, present = export("d450a23", "geraft"), Path(geraft.__file__).parent.parent
+    arguments = tmp_path / "n1", *free_addresses(1)
+    starts = (earlier, "", "monday"), (present, "", "tuesday"), (present, "replicated_variables=[]", "friday")
+    days = [run(source, "-c", LAZY_SHOP.format(keyword=keyword), *arguments, day) for source, keyword, day in starts]
+    assert days == [b"monday\n", b"monday\n", b"friday\n"]

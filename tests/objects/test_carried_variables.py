@@ -7,51 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from batched_app import Edit, Process, closing, showing
 from restarts import STRUCTURES, Machine, bank_class, in_class, in_module
 
 from geraft.errors import CommandFailed
-from geraft.objects.app import ObjectApp
 from geraft.objects.carried_variables import split_rows
 from geraft.objects.snapshots import load
-from geraft.runtime.extension import extension_of
-from geraft.testing.memory import MemoryCluster
-
-Edit = tuple[str, str]
-
-
-def closing(statement: str) -> Edit:
-    return "del self.balances[account]", statement
-
-
-def showing(expression: str) -> Edit:
-    return "return self.balances", f"return {expression}"
-
 
 ORDERS = closing("self.orders.append(account)"), showing("self.orders")
 CLASS_ORDERS = in_class("orders = []"), *ORDERS
-
-
-class Process:
-    """A newly defined class, whose app gets its commands in batches, as on a node."""
-
-    def __init__(self, *edits: Edit, snapshot: bytes | None = None) -> None:
-        self.kind = bank_class(*edits)
-        cluster = MemoryCluster(self.kind)
-        self.app: ObjectApp = cluster.app
-        self.app.restore(snapshot)
-        self.bank = self.kind.over(cluster)
-        self.checks = extension_of(self.app)._checks
-
-    def close(self, *accounts: str) -> Process:
-        self.checks.begin_batch()
-        for account in accounts:
-            self.bank.close(account)
-        self.checks.end_batch(1)
-        return self
-
-    def snapshot(self) -> bytes:
-        made = self.app.begin_snapshot()()
-        return made if isinstance(made, bytes) else b"".join(made)
 
 
 @pytest.mark.parametrize("base", [(), (STRUCTURES,)], ids=["plain", "structures"])

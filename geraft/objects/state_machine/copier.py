@@ -14,6 +14,7 @@ from typing import Any
 from weakref import ref
 
 from geraft.common.logs import Logger
+from geraft.objects.declared_variables import VariablesCopy
 from geraft.objects.exact_copy import ExactCopy
 from geraft.objects.snapshots import GradualSnapshot, check_round_trip, check_unshared, encode_context, own_record_head
 from geraft.objects.state_machine.live_object import LiveObject
@@ -46,11 +47,14 @@ REST_SECONDS = 4 * STEP_SECONDS
 class GradualCopy:
     """A copy of the state that is encoded incrementally while later commands change the state.
 
-    level: the feature level at the time of the copy.
+    variables, level: the declared variables and the feature level at the time of the copy.
     since_bytes: the total size of the commands between the previous copy and this one.
     """
 
-    def __init__(self, snapshot: GradualSnapshot, context: bytes, level: int, since_bytes: int) -> None:
+    def __init__(
+        self, snapshot: GradualSnapshot, context: bytes, variables: VariablesCopy | None, level: int, since_bytes: int
+    ) -> None:
+        self.variables = variables
         self.snapshot = snapshot
         self.level = level
         self.since_bytes = since_bytes
@@ -80,9 +84,9 @@ class StateCopier:
         if the thread of a snapshot makes it."""
         self._next_step_at = 0.0
         """The time at which the next step of `_renewal` is due."""
-        self.state_bytes = self._live.initial_bytes if snapshot is None else len(snapshot)
+        self.state_bytes = self._live.initial_bytes if snapshot is None else len(snapshot) + self._undo.variables_bytes
         """The size of the state when it was last copied."""
-        self.renew_at_bytes = 0 if snapshot is None else 2 * len(snapshot)
+        self.renew_at_bytes = 0 if snapshot is None else 2 * self.state_bytes
         """The value of UndoLog.since_bytes above which renew_copy() is due."""
 
     @property
@@ -142,6 +146,7 @@ class StateCopier:
             return False
         try:
             copy = self._whole_copy()
+            variables = self._live.copy_variables()
             if not isinstance(copy, ExactCopy):
                 # Without this check, the state after an undo would depend on the timing of this node.
                 check_unshared(self._live.state, None)
@@ -150,8 +155,8 @@ class StateCopier:
                 raise
             self.state_bytes = SMALL_STATE_BYTES + 1
             return False
-        self.state_bytes = _size_of(copy)
-        self._undo.replace_copy(copy, is_scheduled=False)
+        self._undo.replace_copy(copy, variables, is_scheduled=False)
+        self.state_bytes = _size_of(copy) + self._undo.variables_bytes
         return True
 
     def renew_copy(self) -> None:
@@ -189,18 +194,20 @@ class StateCopier:
             if self._undo.has_exact_copy:
                 self._live.encode()  # pickle accepts values that a snapshot does not
             check_round_trip(self._live.state)
+            if self._live.variables:
+                self._live.variables.encode_values()
         return None if copying is None else self._make_copy(copying, contextlib.nullcontext())
 
     def _schedule_next_copy(self, copy: Copy, since_bytes: int) -> None:
         """Set when the next copy is due. since_bytes: the size of the commands that this copy has replaced."""
-        self.state_bytes = _size_of(copy)
+        self.state_bytes = _size_of(copy) + self._undo.variables_bytes
         self.renew_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), 2 * self.state_bytes)
 
     # Copying at once
 
     def _whole_copy(self, snapshot: bytes = b"") -> Copy:
         """Return a copy of the state for an undo. snapshot: the encoded state, if that is at hand."""
-        size_bytes = len(snapshot) or self.state_bytes
+        size_bytes = len(snapshot) or self.state_bytes - self._undo.variables_bytes
         if self._live.is_plain and size_bytes <= EXACT_COPY_BYTES_MAX:
             with contextlib.suppress(TypeError, PickleError):  # encode() names the attribute
                 return ExactCopy(self._live.state)
@@ -211,7 +218,7 @@ class StateCopier:
         self._copying = None
         copy = self._whole_copy(snapshot)
         since_bytes = self._undo.since_bytes
-        self._undo.replace_copy(copy, is_scheduled=True)
+        self._undo.replace_copy(copy, self._live.copy_variables(), is_scheduled=True)
         self._schedule_next_copy(copy, since_bytes)
 
     # Copying in steps
@@ -227,7 +234,9 @@ class StateCopier:
         if snapshot is None:
             return None
         context = encode_context(live.state, live.name)
-        copying = GradualCopy(snapshot, context, live.context.feature_level, self._undo.since_bytes)
+        copying = GradualCopy(
+            snapshot, context, live.copy_variables(), live.context.feature_level, self._undo.since_bytes
+        )
         self._copying = ref(copying)
         self._undo.begin_gradual_copy()
         return copying
@@ -248,7 +257,9 @@ class StateCopier:
             snapshot.end()
             if self._copy_in_progress() is copying:
                 self._copying = None
-                replaced = self._undo.end_gradual_copy(copying.pieces, copying.level, copying.since_bytes)
+                replaced = self._undo.end_gradual_copy(
+                    copying.pieces, copying.variables, copying.level, copying.since_bytes
+                )
                 self._schedule_next_copy(copying.pieces, copying.since_bytes)
         is_merged = False
         while not is_merged:

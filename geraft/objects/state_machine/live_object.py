@@ -8,6 +8,7 @@ from typing import Any
 
 from geraft.errors import ConfigError
 from geraft.objects.context import Context
+from geraft.objects.declared_variables import DeclaredVariables, VariablesCopy
 from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
 from geraft.objects.snapshots import check_round_trip, has_snapshot_methods, load, save
 from geraft.objects.values import Unserializable
@@ -32,6 +33,7 @@ class LiveObject:
             raise ConfigError(f"{make!r} must make a ReplicatedObject, not a {type(state).__name__}")
         self.make = make
         self.lock = lock
+        self.variables: DeclaredVariables | None = None
         self.kind = kind = type(state)
         self.name = kind._geraft_name
         self.is_plain = not has_snapshot_methods(kind)
@@ -53,6 +55,21 @@ class LiveObject:
         """Whether the state contains anything from the log."""
         self.replace(state)
 
+    def add_variables(self, variables: DeclaredVariables) -> None:
+        """Make the declared variables a part of the state. Call this before the lock is first used."""
+        variables.share_lock(self.lock)
+        self.variables = self.lock = variables
+
+    def copy_variables(self) -> VariablesCopy | None:
+        """Return a copy of the declared variables; None if there are none. Raises Unserializable."""
+        return self.variables.copy(self.state) if self.variables else None
+
+    def reset(self) -> None:
+        """Return to the initial state."""
+        if self.variables:  # first, as __init__ may read them
+            self.variables.reset(self.variables.keys)
+        self.replace(self.make())
+
     def replace(self, state: Any) -> None:
         """Make another instance the present one."""
         self.state = state
@@ -67,6 +84,6 @@ class LiveObject:
         """Return a snapshot of the present state. Raises Unserializable."""
         return save(self.state, self.name, self._initial_attributes)
 
-    def decode(self, snapshot: bytes | None) -> Any:
-        """Return a new instance with the state of the snapshot, or with the initial state for None."""
-        return self.make() if snapshot is None else load(self.make, self.name, snapshot)
+    def decode(self, snapshot: bytes) -> Any:
+        """Return a new instance with the state of the snapshot."""
+        return load(self.make, self.name, snapshot)

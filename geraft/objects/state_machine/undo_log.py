@@ -9,6 +9,7 @@ from time import perf_counter
 from geraft.app import LogTime
 from geraft.errors import Refused
 from geraft.objects.calls import FAILED, pack_failure
+from geraft.objects.declared_variables import VariablesCopy
 from geraft.objects.exact_copy import ExactCopy
 from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck
 from geraft.objects.state_machine.dispatcher import Dispatcher
@@ -45,6 +46,8 @@ class UndoLog:
         """Drop all steps, as the state was restored from this snapshot; None is the initial state."""
         self._copy: Copy | None = None if snapshot is None else [snapshot]
         """The state before the steps; None for the initial state."""
+        self._variables = None if snapshot is None else self._live.copy_variables()
+        """The declared variables at the time of the copy."""
         self._copy_level = 1
         """The feature level at the time of the copy."""
         self._older: list[Step] = []
@@ -58,6 +61,11 @@ class UndoLog:
     @property
     def has_exact_copy(self) -> bool:
         return isinstance(self._copy, ExactCopy)
+
+    @property
+    def variables_bytes(self) -> int:
+        """The size of the declared variables at the time of the copy."""
+        return self._variables.contents.size_bytes if self._variables else 0
 
     # Steps
 
@@ -91,12 +99,13 @@ class UndoLog:
 
     # The copy. These methods call nothing, so that an exception of a signal handler can't break the invariant.
 
-    def replace_copy(self, copy: Copy, *, is_scheduled: bool) -> None:
+    def replace_copy(self, copy: Copy, variables: VariablesCopy | None, *, is_scheduled: bool) -> None:
         """Replace the copy and all steps by a copy of the present state.
 
         is_scheduled: whether `since_bytes` begins again at 0.
         """
         self._copy = copy
+        self._variables = variables
         self._copy_level = self._live.context.feature_level
         self._older = []
         self._since = []
@@ -108,7 +117,7 @@ class UndoLog:
         self._older += self._since
         self._since = []
 
-    def end_gradual_copy(self, copy: Copy, level: int, since_bytes: int) -> list[Step]:
+    def end_gradual_copy(self, copy: Copy, variables: VariablesCopy | None, level: int, since_bytes: int) -> list[Step]:
         """Use the copy that was begun last. Return the steps that it replaces, so that the caller frees them gradually.
 
         level, since_bytes: the feature level and the value of `since_bytes` when the copy began.
@@ -116,6 +125,7 @@ class UndoLog:
         replaced = self._older
         self._older = []
         self._copy = copy
+        self._variables = variables
         self._copy_level = level
         self.since_bytes -= since_bytes
         return replaced
@@ -140,8 +150,12 @@ class UndoLog:
         omitted = live.context.omitted
         if isinstance(self._copy, ExactCopy):
             live.replace(self._copy.load(live.make))
+        elif self._copy:
+            live.replace(live.decode(b"".join(self._copy)))
         else:
-            live.replace(live.decode(b"".join(self._copy) if self._copy else None))
+            live.reset()
+        if live.variables and self._variables:
+            live.variables.put_back(self._variables, live.state)
         live.context.feature_level = self._copy_level
         live.context.omitted = omitted
         try:

@@ -93,13 +93,15 @@ class UserClassChecks:
 
     def begin_batch(self) -> None:
         self._check.begin_batch()
-        self._user_code.outer.begin_batch()
+        if self._user_code.is_searched:
+            self._user_code.outer.begin_batch()
 
     def end_batch(self, index: int) -> tuple[bytes, bool]:
         """Note that the entries up to index are applied. Return their outcomes for the record, or b"" if there are
         none, and whether a call has failed."""
         outcomes = self._check.outcomes or {}
-        self._user_code.outer.end_batch()
+        if self._user_code.is_searched:
+            self._user_code.outer.end_batch()
         if self._user_code.has_unreported_variables:
             with self._live.lock:
                 self._user_code.report_variables()

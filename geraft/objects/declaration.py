@@ -1,0 +1,82 @@
+"""Finds the variables that a class lists in its keyword `replicated_variables`."""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+from typing import Any
+
+from geraft.errors import ConfigError
+from geraft.objects.carried_variables import OF_OBJECT
+from geraft.objects.outer_state import OuterState, Variable
+
+Key = tuple[str, str]
+"""The owner and the name of a variable. OF_OBJECT stands for the class from which the object gets the name."""
+
+
+def find_declared(kind: type, outer: OuterState) -> list[Key]:
+    """Return the variables that the class and its bases declare, and make them accessible through `outer`.
+
+    Raises ConfigError.
+    """
+    keys: list[Key] = []
+    for base in kind.__mro__:
+        for entry in vars(base).get("_geraft_variables") or ():
+            try:
+                keys += _keys_of(entry, base, kind, outer)
+            except LookupError as error:
+                raise ConfigError(f'{base.__name__} has "{entry}" in replicated_variables, but {error}') from None
+    return list(dict.fromkeys(keys))
+
+
+def _keys_of(entry: str, declaring: type, kind: type, outer: OuterState) -> list[Key]:
+    """Return the variables for one entry in the list of the class `declaring`. Raises LookupError."""
+    module, _, dotted = entry.rpartition(":")
+    path, _, name = dotted.rpartition(".")
+    owner = _find_owner(module or declaring.__module__, path, declaring, outer)
+    variable = outer.add_variable(owner, name)
+    keys: list[Key] = [variable]
+    if owner in kind.__mro__:
+        # A subclass may override the attribute, also by `type(self).name += 1` in a command.
+        is_overridden = name in vars(owner) and variable != outer.class_attribute(name)
+        keys = [(OF_OBJECT, name), variable] if is_overridden else [(OF_OBJECT, name)]
+        variable = outer.add_variable(next((base for base in kind.__mro__ if name in vars(base)), kind), name)
+    if not outer.can_hold_data(variable):
+        raise LookupError(_describe_missing(variable, declaring, outer))
+    return keys
+
+
+def _describe_missing(variable: Variable, declaring: type, outer: OuterState) -> str:
+    if variable.name in outer.namespace_of(variable):
+        return "that is a function, a class or a module: list only variables"
+    if not variable.is_of_class and hasattr(declaring, variable.name):
+        return f'that is a class attribute: write "{declaring.__name__}.{variable.name}"'
+    return f"{variable} is not defined: correct the name, or define the variable before the object is opened"
+
+
+def _find_owner(module: str, path: str, declaring: type, outer: OuterState) -> Any:
+    """Return the class at the dotted path in the module, or the dict of a module. Raises LookupError."""
+    for base in declaring.__mro__:
+        if base.__module__ == module and path in (base.__name__, base.__qualname__):
+            return base
+    if (owner := outer.find_owner(module, path)) is not None:
+        return owner
+    owner = outer.find_owner(module, "") or _find_module(module, declaring)
+    for part in path.split(".") if path else ():
+        found = owner.get(part) if isinstance(owner, dict) else getattr(owner, part, None)
+        if not isinstance(found, type | ModuleType):
+            raise LookupError(f'{part} is no class or module in {module}: write "NAME", "Class.name" or "module:NAME"')
+        owner = vars(found) if isinstance(found, ModuleType) else found
+    return owner
+
+
+def _find_module(name: str, declaring: type) -> dict[str, Any]:
+    """Return the dict of a module. It is not imported here, as that could run the main script a second time."""
+    module, own = sys.modules.get(name), sys.modules.get(declaring.__module__)
+    if module is None:
+        raise LookupError(
+            f"the module {name} is not imported: import it first, or leave its name out if it is the class's own module"
+        )
+    if module is not own and getattr(module, "__file__", "") == getattr(own, "__file__", None):
+        raise LookupError(f'the module {name} is a second copy of {declaring.__module__}: leave out "{name}:"')
+    return vars(module)

@@ -1,0 +1,249 @@
+"""DeclaredVariables: treats the variables in a class's `replicated_variables` as part of the object's state.
+
+Snapshots hold them in the same rows as the variables that the search finds (carried_variables.py). So nodes with and
+without the declaration read each other's snapshots.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
+from copy import copy
+from pickle import PickleError
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+from geraft.common.logs import Logger
+from geraft.errors import ConfigError
+from geraft.objects.carried_variables import LINKS, OF_OBJECT, CarriedVariables, Rows, refill
+from geraft.objects.declaration import Key, find_declared
+from geraft.objects.exact_copy import ExactValues
+from geraft.objects.outer_state import OuterState, Variable
+from geraft.objects.shared_values import Link, find_links, holds_any
+from geraft.objects.snapshots import check_unshared, has_snapshot_methods, is_mutable
+from geraft.objects.values import PLAIN, Unserializable
+
+log = Logger(__name__)
+
+
+class VariablesCopy(NamedTuple):
+    """The declared variables at one moment, for an undo.
+
+    originals: the objects that the variables referred to. Other names may refer to them too, so an undo refills them.
+    links: the shared values. None if they can be found in `contents`, which may also have the object's attributes.
+    """
+
+    originals: dict[Key, Any]
+    contents: ExactValues
+    links: list[Link] | None
+
+    def load(self) -> tuple[dict[Key, Any], list[Link]]:
+        """Return new copies of the values, and the links of the shared values."""
+        attributes = self.contents.load()
+        values = {key: attributes.pop(key) for key in self.originals}
+        return values, find_links(attributes, values) if self.links is None else self.links
+
+
+class _Shared:
+    """The data that all replicas of one class in this process share.
+
+    holder: the replica whose values are in the variables.
+    initial: the variables before the first replica has used them.
+    locks: the lock, by process id. At a fork, a thread of the parent may hold the lock of the parent.
+    """
+
+    initial: VariablesCopy
+
+    def __init__(self, outer: OuterState, keys: list[Key]) -> None:
+        self.outer = outer
+        self.keys = keys
+        self.locks: dict[int, Any] = {}
+        self.holder: DeclaredVariables | None = None
+
+
+_by_class: dict[type, _Shared] = {}
+_first_users: dict[tuple[int, str], str] = {}
+"""The name of the first class that has declared each variable, by the variable's owner and name."""
+
+
+class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
+    """The declared variables of one replica. Raises ConfigError for a wrong declaration.
+
+    A process may have several replicas of a class, as in tests and in `geraft check-app`, but it has each variable only
+    once. So this object is also the replica's lock: it excludes the other replicas, and puts this replica's values
+    into the variables. The caller of each method holds that lock.
+    """
+
+    def __init__(self, kind: type, outer: OuterState) -> None:
+        shared = _by_class.get(kind) or _by_class.setdefault(kind, _Shared(outer, find_declared(kind, outer)))
+        super().__init__(shared.outer)
+        self.keys = shared.keys
+        self._shared = shared
+        self._is_first = False
+        self._set_aside: tuple[dict[Key, Any], dict[Key, Any]] | None = None
+        """The values of this replica and shallow copies of them, from when another replica last took the variables."""
+        if shared.holder is None:  # so the variables still have their initial values
+            try:
+                self.encode_values()
+            except Unserializable as error:
+                raise ConfigError(f"a {kind.__name__} can't be kept in snapshots: {error}") from None
+            self._warn_of_other_classes(kind)
+
+    def _warn_of_other_classes(self, kind: type) -> None:
+        """Warn if another replicated class declares one of the variables. Its node may have stopped, as in tests."""
+        for key in self.keys:
+            variable = self._variable_of(*key)
+            place = id(self._outer.owner_of(variable)), variable.name
+            if (other := _first_users.setdefault(place, kind.__name__)) != kind.__name__:
+                log.warning(
+                    "%s and %s both have %s in replicated_variables, and would overwrite each other's data in this"
+                    " process. Give each class its own variable",
+                    other,
+                    kind.__name__,
+                    variable,
+                )
+
+    # The lock
+
+    def share_lock(self, unused_lock: Any) -> None:
+        """Use the lock of the other replicas. The first replica of a process contributes `unused_lock` for that."""
+        self._lock = self._shared.locks.setdefault(os.getpid(), unused_lock)
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+        if self._shared.holder is not self:
+            try:
+                self._take_variables()
+            except BaseException:
+                self._lock.release()
+                raise
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self._lock.release()
+
+    def _take_variables(self) -> None:
+        shared = self._shared
+        if shared.holder is None:
+            shared.initial = self.copy(SimpleNamespace())
+            self._is_first = True
+        else:
+            values = self._present_values()
+            contents = {key: copy(value) if _can_refill(value) else value for key, value in values.items()}
+            shared.holder._set_aside = values, contents
+            if self._set_aside is None:
+                self.reset(self.keys)
+            else:
+                self._put(self.keys, *self._set_aside)
+        shared.holder = self
+
+    # Snapshots
+
+    def encode_values(self) -> dict[Variable, bytes]:
+        """Encode all declared variables. Raises Unserializable."""
+        encoded = {}
+        for key in self.keys:
+            variable = self._variable_of(*key)
+            try:
+                encoded[variable] = self._encode_value(variable)
+            except (Unserializable, RecursionError) as error:
+                reason = str(error).removeprefix(f"the attribute {variable.name}: ")
+                raise Unserializable(f"{variable} is in replicated_variables, but can't be stored: {reason}") from None
+        return encoded
+
+    def check_types_are_kept(self, parts_max: int | None) -> None:
+        """Raise Unserializable if a snapshot would change a value. parts_max: as for check_unshared."""
+        for (_, name), value in self._present_values().items():
+            if type(value) is not bytearray:  # an installation refills it
+                check_unshared(SimpleNamespace(**{name: value}), parts_max, allows_sharing=True)
+
+    def install(self, rows: Rows, state: Any) -> bool:
+        """Like CarriedVariables.install, but for exactly the declared variables."""
+        declared = {self._variable_of(*key): key for key in self.keys}
+        in_object = {(OF_OBJECT, name) for name in vars(state)}
+        stored = {key: self._variable_of(*key) for key in rows if key != LINKS and key not in in_object}
+        dropped = {key: variable for key, variable in stored.items() if variable not in declared}
+        missing = [variable for variable in declared if variable not in stored.values()]
+        _check_none_has_moved(dropped.values(), missing)
+        for variable in dropped.values():
+            log.warning(
+                "the snapshot has a value for %s, which is not in replicated_variables. The value is not loaded, and"
+                ' the next snapshot drops it. If it is state, add "%s" to the list; after that snapshot, only an'
+                " earlier backup has the value",
+                variable,
+                variable.entry,
+            )
+        for variable in missing:
+            log.warning("the snapshot has no value for %s, which therefore has its initial value", variable)
+        if missing:
+            self.reset([declared[variable] for variable in missing])
+        return super().install({key: row for key, row in rows.items() if key not in dropped}, state)
+
+    def _can_place(self, variable: Variable) -> bool:
+        return True  # even if a command has deleted it
+
+    # Copies in memory
+
+    def copy(self, state: Any) -> VariablesCopy:
+        """Copy the variables, and note the values that they share with the object `state`. Raises Unserializable."""
+        values = self._present_values()
+        try:
+            # find_links is ten times slower than the copy, so it is left to the undo wherever that is possible.
+            if all(type(value) in PLAIN for value in values.values()):
+                return VariablesCopy(values, ExactValues(values), [])
+            if not has_snapshot_methods(type(state)):
+                return VariablesCopy(values, ExactValues(vars(state) | values), None)
+            copied_ids: set[int] = set()
+            contents = ExactValues(values, copied_ids)
+            is_shared = holds_any(vars(state), copied_ids)
+            return VariablesCopy(values, contents, find_links(vars(state), values) if is_shared else None)
+        except (TypeError, PickleError):
+            self.encode_values()  # its error names the variable
+            raise
+
+    def put_back(self, copied: VariablesCopy, state: Any) -> None:
+        """Set the variables from a copy. state: the object, loaded from a copy of the same moment."""
+        contents, links = copied.load()
+        self._put(self.keys, copied.originals, contents)
+        self._share_again(self.keys, state, links)
+
+    def reset(self, keys: list[Key]) -> None:
+        """Give the variables their initial values."""
+        initial = self._shared.initial
+        originals = initial.originals
+        if not self._is_first:  # the first replica may have moved a container that commands replace into its object
+            is_assigned = self._outer.is_assigned
+            originals = {key: value for key, value in originals.items() if not is_assigned(self._variable_of(*key))}
+        contents, links = initial.load()
+        self._put(keys, originals, contents)
+        self._share_again(keys, SimpleNamespace(), links)
+
+    def _present_values(self) -> dict[Key, Any]:
+        """Return the values of the variables, except those that a command has deleted or has not created yet."""
+        return self._values_of(key for key in self.keys if key[1] in self._outer.namespace_of(self._variable_of(*key)))
+
+    def _put(self, keys: list[Key], originals: dict[Key, Any], contents: dict[Key, Any]) -> None:
+        for key in keys:
+            variable = self._variable_of(*key)
+            if key not in contents:
+                self._outer.delete(variable)
+            elif _can_refill(originals.get(key)):
+                refill(originals[key], contents[key])
+                self._outer.assign(variable, originals[key])
+            else:
+                self._outer.assign(variable, contents[key])
+
+
+def _can_refill(value: Any) -> bool:
+    return is_mutable(value) or type(value) is bytearray
+
+
+def _check_none_has_moved(dropped: Iterable[Variable], missing: list[Variable]) -> None:
+    """Raise ConfigError if a variable would lose its value because it is now in another module or class."""
+    for old in dropped:
+        for new in missing:
+            if old.name == new.name:
+                raise ConfigError(
+                    f'the snapshot has a value for "{old.entry}", but replicated_variables has "{new.entry}", which'
+                    " would start without that value. Move the variable or the class back (docs/objects.md)"
+                )
