@@ -23,6 +23,7 @@ from geraft.objects.edit_check import EditCheck
 from geraft.objects.factory import app_from_factory, object_on_node
 from geraft.objects.registry import by_name, observers, register_again
 from geraft.objects.replicated import ReplicatedObject
+from geraft.objects.snapshots import advise_name
 from geraft.plugins import STORES, names
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
@@ -205,6 +206,7 @@ def open(
         tls=tls,
         timeout_seconds=timeout_seconds,
         app=f"object {apps.kind._geraft_name}" if apps.kind is not None else "",
+        advise_app=partial(advise_name, kind=apps.kind),
         abilities=partial(abilities_of, apps.kind),
         launcher=launcher,
         backup=backup,

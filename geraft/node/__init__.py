@@ -21,6 +21,7 @@ backup_process   the process of the continuous backup, which runs beside the lea
 url_marker       the file that lets a database URL run the node
 signal_listener  passes the signals of the node to attached processes
 receiver_check   warns about receivers that a node process never calls
+wrapper_check    warns about a wrapper that turns the replay check off
 plugin_pages     routes for the web pages of plugins
 """
 

@@ -147,6 +147,7 @@ class OpenedNode(NodeMethods):
         tls: Tls | None,
         timeout_seconds: float,
         app: str = "",
+        advise_app: Callable[[str], str] = lambda name: "pass that class",
         abilities: Callable[[], Iterable[str]] = tuple,
         launcher: Launcher | None = None,
         backup: ContinuousBackup | None = None,
@@ -157,6 +158,7 @@ class OpenedNode(NodeMethods):
         address, or None if the node can't change its address.
         addresses: addresses of members that are known in advance.
         app: the required value of NodeStatus.app; "" accepts any app.
+        advise_app: a function that returns the remedy if the running node has an object of another name.
         abilities: a function that returns the commands, queries and types of this process's class (see
         objects/abilities.py).
         launcher: an object that starts the node in a separate process. It is used whenever this process would otherwise
@@ -179,6 +181,7 @@ class OpenedNode(NodeMethods):
         self._message_bytes_max = message_bytes_max
         self._tls = tls
         self._app = app
+        self._advise_app = advise_app
         self._abilities = abilities
         self._launcher = launcher
         self._backup = backup
@@ -378,9 +381,10 @@ class OpenedNode(NodeMethods):
                 f"{path} belongs to node {found.id}, not to {self.id}: pass its id, or another directory"
             )
         if self._app and found.app not in ("", self._app):
+            name = found.app.removeprefix("object ")
+            advice = self._advise_app(name) if name != found.app else "pass that class, or another directory"
             raise StorageForeign(
-                f"{path} belongs to the {found.app}, whose node is running, and not to the {self._app}:"
-                " pass that class, or another directory"
+                f"{path} belongs to the {found.app}, whose node is running, and not to the {self._app}: {advice}"
             )
 
     def seeds(self) -> tuple[str, ...]:

@@ -34,6 +34,7 @@ from geraft.node.directory_client import node_client
 from geraft.node.local_route import LocalRoute
 from geraft.node.node_methods import NodeMethods
 from geraft.node.plugin_pages import Pages
+from geraft.node.wrapper_check import warn_about_wrapper
 from geraft.plugins import load_plugins_once
 from geraft.runtime.node_runtime import NodeRuntime
 from geraft.runtime.snapshots.last_snapshot import make_snapshot_before_kill
@@ -176,6 +177,7 @@ class RaftNode(NodeMethods):
             tls=tls,
             insecure=insecure,
         )
+        warn_about_wrapper(app)
         self._runtime = NodeRuntime(
             app,
             storage,

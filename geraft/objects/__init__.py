@@ -31,6 +31,7 @@ carried_variables  CarriedVariables: puts these variables into snapshots, and se
 declaration     finds the variables that a class lists in replicated_variables
 declared_variables  DeclaredVariables: treats the listed variables as part of the state
 shared_values   the values that these variables share with the object
+name_guard      NameGuard: refuses the data of a class with another name
 replay_check    ReplayCheck: compares a replay with the outcomes of the first run
 outcome_record  OutcomeRecord: the files that hold these outcomes
 idle_snapshots  IdleSnapshots: keeps replays short by a snapshot whenever the commands pause

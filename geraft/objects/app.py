@@ -13,7 +13,7 @@ from typing import Any
 import geraft.common.same_release  # noqa: F401
 from geraft.app import LogTime
 from geraft.common.logs import Logger
-from geraft.errors import Refused
+from geraft.errors import ReadFailed, Refused
 from geraft.objects.calls import FAILED, pack_failure
 from geraft.objects.carried_variables import Rows, insert_rows, split_rows
 from geraft.objects.context import Context
@@ -85,6 +85,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             has_own_hash=self._own_hash.is_defined,
             take_missing_method=self._dispatcher.take_missing_method,
         )
+        self._name_guard = self._geraft_user_class.name_guard
         self._geraft_user_class.begin_state()
 
     @property
@@ -101,6 +102,8 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         live = self._live
         check = self._check
         undo = self._undo
+        if self._name_guard.is_watching:
+            self._name_guard.note_command(request)
         with live.lock:
             if live.is_half_changed:
                 undo.roll_back()
@@ -234,6 +237,8 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
     # Reading the state
 
     def process_read(self, request: bytes) -> bytes:
+        if self._name_guard.is_watching and (error := self._name_guard.error):
+            raise ReadFailed(str(error))
         live = self._live
         with live.lock:
             if live.is_half_changed:

@@ -40,6 +40,9 @@ BATCH_CALLS_MAX = 1000
 IDENTIFIER_BYTES_MAX = 256
 """Size up to which peek_method_names decodes the identifier of a method. Those of structures take about 40 bytes."""
 
+LIST_MARKERS = frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])
+"""The bytes with which a list begins in MessagePack."""
+
 CHECK_METHODS = seal("what is known")
 """Starts a read request that asks whether the node's class has the given methods."""
 
@@ -183,6 +186,22 @@ def peek_method_names(command: bytes) -> set[str]:
                 if type(name) is str:
                     names.add(name)
     return names
+
+
+def peek_class_name(command: bytes) -> str:
+    """Return the name of the class in the command's first call; "" if it is no call. A node's hub may call this."""
+    if not command or command[0] not in LIST_MARKERS:
+        return ""  # as for each commit of a database
+    items = _leading_bytes(command)
+    sealed = next(items, b"")
+    if sealed == BATCH:
+        sealed = next(_leading_bytes(next(items, b"")), b"")
+    if len(sealed) <= IDENTIFIER_BYTES_MAX:
+        with suppress(ClassMismatch, Malformed, ValueError):
+            _, name, _, _, _ = unseal(sealed)
+            if type(name) is str:
+                return name
+    return ""
 
 
 def _leading_bytes(packed: bytes) -> Iterator[bytes]:

@@ -7,15 +7,18 @@ entries.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from geraft.app import RaftApp
+from geraft.errors import StorageForeign
 from geraft.objects.state_machine.user_class import UserClassChecks
 from geraft.runtime.extension import NodeExtension
 
 if TYPE_CHECKING:
+    from geraft.calls.requests import Call
     from geraft.core.entries import EntryBatch
     from geraft.objects.idle_snapshots import IdleSnapshots
     from geraft.objects.outcome_record import OutcomeRecord
@@ -41,10 +44,19 @@ class ObjectExtension(NodeExtension):
         adapted = getattr(outer, "app", None) if isinstance(outer, RaftApp) else None
         self._is_checked = getattr(adapted, "_geraft_user_class", None) is checks
         self.is_editable = self._is_checked and checks.has_user_code
+        self.is_hidden = checks.has_user_code and not self._is_checked
         self.default_hash = checks.default_hash if self._is_checked else None
         self.make_adapter = checks.make_adapter
 
     # Start and stop
+
+    def on_foreign_snapshot(
+        self, index: int, error: StorageForeign, commands_after: Callable[[int], Iterator[bytes]]
+    ) -> None:
+        self._checks.name_guard.check_snapshot(index, error, commands_after)
+
+    def before_empty_state(self, commands: Iterator[bytes]) -> None:
+        self._checks.name_guard.check_log(commands)
 
     def on_start(self, node: NodeView) -> int:
         # Here, as they load gevent and the core, which an object without a node does not need.
@@ -52,6 +64,7 @@ class ObjectExtension(NodeExtension):
         from geraft.objects.outcome_record import OutcomeRecord
 
         self._node = node
+        self._checks.name_guard.is_watching = True
         if not (self.is_editable and node.snapshots_path):
             return 0
         self._record = OutcomeRecord(node.snapshots_path, node.raft.store_id, node.raft.log_base_index)
@@ -88,6 +101,10 @@ class ObjectExtension(NodeExtension):
             self._checks.begin_batch()
 
     def after_batch(self, batch: EntryBatch) -> None:
+        guard = self._checks.name_guard
+        # Until the present term, calls of this class may follow: release 0.6.0 let a cluster change its class name.
+        if guard.is_watching and (error := guard.error) and batch.last_entry.term >= self._node.raft.term:
+            raise error
         if not self.is_editable:
             return
         last_entry = batch.last_entry
@@ -101,6 +118,12 @@ class ObjectExtension(NodeExtension):
 
     def before_snapshot(self) -> bool:
         return self._checks.prepare_snapshot()
+
+    # Calls
+
+    def before_append(self, calls: list[Call]) -> list[Call]:
+        guard = self._checks.name_guard
+        return list(filter(guard.admit, calls)) if guard.is_watching else calls
 
     # Reports
 

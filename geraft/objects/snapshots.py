@@ -44,6 +44,10 @@ LARGE_OWN_BYTES = 2**16
 MessagePack header of the same length."""
 
 
+class RestoreMethodMissing(StorageForeign):
+    """A snapshot has the name of the class, but a format of its own that the class can't read."""
+
+
 class GradualSnapshot(Protocol):
     """A snapshot that an object encodes itself, in steps of a millisecond, while commands continue to change it."""
 
@@ -173,7 +177,7 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
         if has_snapshot_methods(type(state)):
             snapshot, own = _split_large_own(snapshot)
         records = unpack_stream(BytesIO(snapshot))
-        _check_owner(next(records, None), name)
+        _check_owner(next(records, None), name, type(state))
         for kind, attribute, value in records:
             if attribute == TIME:
                 state.context.time = LogTime(*value)
@@ -191,7 +195,7 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
         raise StorageCorrupt(f"the snapshot of a {name} can't be read: {error}") from None
     if own is not None:
         if not has_snapshot_methods(type(state)):
-            raise StorageForeign(
+            raise RestoreMethodMissing(
                 f"the snapshot was made by {name}.snapshot(), which this class no longer has: define snapshot() and"
                 " restore() again to load it"
             )
@@ -218,16 +222,32 @@ def _split_large_own(snapshot: bytes) -> tuple[bytes, bytes | None]:
     return snapshot, None
 
 
-def _check_owner(head: Any, name: str) -> None:
+def _check_owner(head: Any, name: str, kind: Any) -> None:
     if type(head) is not list or len(head) != 2 or head[0] != FORMAT:
         raise StorageForeign(
             f"the snapshot does not hold a replicated object in a format of this release, so it can't restore a {name}"
         )
     if head[1] != name:
-        raise StorageForeign(
-            f"the snapshot is of a {head[1]}, not of a {name}: open it with that class, or, if the class was renamed,"
-            f' declare it as class {name}(ReplicatedObject, name="{head[1]}")'
-        )
+        raise other_name_error("the snapshot", head[1], kind)
+
+
+def other_name_error(source: str, stored_name: str, kind: Any) -> StorageForeign:
+    """Return the error for data that a class with another name has written. source: where that data is."""
+    return StorageForeign(
+        f"{source} is of a {stored_name}, not of a {kind._geraft_name}. Nothing is lost:"
+        f" {advise_name(stored_name, kind)}"
+    )
+
+
+def advise_name(stored_name: str, kind: Any) -> str:
+    """Return the step by which a program with the class `kind` gets the data that is stored under another name."""
+    if kind.__module__.startswith("geraft."):
+        return f"pass the class {stored_name} in place of {kind.__name__}"
+    bases = [base.__name__ for base in kind.__bases__]
+    if stored_name == "Structures" and stored_name not in [base.__name__ for base in kind.__mro__]:
+        bases = [*(base for base in bases if base != "ReplicatedObject"), stored_name]
+    line = f'class {kind.__name__}({", ".join(bases)}, name="{stored_name}")'
+    return f"pass that class, or, if {kind.__name__} replaces it, keep the stored name: {line}"
 
 
 def has_snapshot_methods(kind: type) -> bool:

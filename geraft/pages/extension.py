@@ -125,7 +125,7 @@ class DatabasesExtension(ObjectExtension):
         self._leases.note_commands(calls)
 
     def before_append(self, calls: list[Call]) -> list[Call]:
-        return [admitted for call in calls for admitted in self._leases.admit(call)]
+        return [admitted for call in super().before_append(calls) for admitted in self._leases.admit(call)]
 
     def after_append(self, calls: list[Call], first_index: int) -> None:
         self._leases.appended(calls, first_index)

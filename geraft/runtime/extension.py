@@ -7,11 +7,11 @@ in which a node calls the hooks of its start and stop. node_view.py has what an 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.app import RaftApp
-from geraft.errors import StorageCorrupt, StorageError
+from geraft.errors import StorageCorrupt, StorageError, StorageForeign
 from geraft.replicated.space_needs import CHANGES, SpaceNeed
 
 if TYPE_CHECKING:  # an app that runs without a node loads neither gevent nor the core
@@ -62,6 +62,18 @@ class NodeExtension:
         state, read_log: the state of the log store, and a function like its method `read`.
         """
         return {}
+
+    def on_foreign_snapshot(
+        self, index: int, error: StorageForeign, commands_after: Callable[[int], Iterator[bytes]]
+    ) -> None:
+        """The app has rejected an intact snapshot at the start. Raise, unless an earlier state and the log replace it.
+
+        commands_after: a function that yields the app's commands that the log has after an index.
+        """
+        raise error
+
+    def before_empty_state(self, commands: Iterator[bytes]) -> None:
+        """The app is about to start without a snapshot. Raise if the commands of the log are another app's."""
 
     def on_start(self, node: NodeView) -> int:
         """The app is restored, and the node has neither applied an entry nor sent a message. Return the last entry
@@ -187,6 +199,9 @@ class NodeExtension:
     is_editable = False
     """Whether the code that applies entries may be edited between two starts. If so, a stopping node first applies its
     log, and followers get a snapshot in place of the entries from before the start."""
+
+    is_hidden = False
+    """Whether is_editable is False only because a wrapper hides the app."""
 
 
 class OffersExtras(ABC):

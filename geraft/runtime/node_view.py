@@ -30,6 +30,10 @@ class RaftView:
         self.store_id = raft.store_id
 
     @property
+    def term(self) -> int:
+        return self._raft.term
+
+    @property
     def leader_id(self) -> str:
         return self._raft.leader_id
 

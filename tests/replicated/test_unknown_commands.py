@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import geraft
-from geraft.errors import ClassEdited, SnapshotFailed, StorageForeign
+from geraft.errors import SnapshotFailed, StorageForeign
 from geraft.kv import KeyValueApp
 from geraft.runtime.startup import lifecycle
 from geraft.sql import Database
@@ -35,14 +35,12 @@ class Shop(geraft.ReplicatedObject):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wrong", [KeyValueApp, Shop, Structures, Database])
+@pytest.mark.parametrize("wrong", [KeyValueApp, Database])
 def test_log_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "make_last_snapshot", lambda parts: None)  # as after a crash
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         bank.deposit("ann", 5)
-    for record in (tmp_path / "snapshots").glob("outcomes-*"):
-        record.unlink()  # as in a directory of an earlier release; otherwise a Shop does not even start
     for _ in range(2):  # an app with a disk of its own does not read the log again
         opened = geraft.open(tmp_path, wrong, id="n1", members=members)
         with opened if isinstance(opened, geraft.OpenedNode) else opened.node as node:
@@ -59,13 +57,8 @@ def test_snapshot_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: A
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         bank.deposit("ann", 5)
-    refused = {
-        Shop: pytest.raises(ClassEdited, match=r"Bank\.deposit in entry \d+ is refused now"),
-        Structures: pytest.raises(SnapshotFailed, match="of another app"),
-    }.get(wrong, pytest.raises(StorageForeign, match="of another app"))
-    with refused, geraft.open(tmp_path, wrong, id="n1", members=members) as opened:  # an object goes on with the log
-        opened.node.wait_until_applied(opened.node.read_index())
-        opened.node.take_snapshot()
+    with pytest.raises(StorageForeign, match="is of a Bank" if wrong in (Shop, Structures) else "of another app"):
+        geraft.open(tmp_path, wrong, id="n1", members=members)
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         assert bank.balance("ann") == 5
         assert bank.node.status().snapshot_index > 0

@@ -22,8 +22,10 @@ from geraft.replicated.space_needs import CHANGES, REMOVES
 from geraft.runtime.extension import AppFilesDamaged, NodeExtension, OffersExtras, extension_of
 from geraft.runtime.node_view import NodeView
 from geraft.sql import DatabaseApp
+from geraft.storage import MemoryStorage
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
+from geraft.threads.log_queue import flush_logs
 from geraft.threads.native import native_ident
 
 
@@ -97,6 +99,22 @@ def test_class_is_checked_unless_a_wrapper_hides_it_behind_its_attribute_app() -
     wrapper.app = wrapper._wrapped
     assert not extension_of(wrapper).is_editable
     assert extension_of(wrapper).default_hash is None
+
+
+@pytest.mark.parametrize("kind", [Tally, Structures])
+def test_node_warns_once_about_each_wrapper_that_hides_a_class(kind: Any, caplog: pytest.LogCaptureFixture) -> None:
+    inner = to_raft_app(ObjectApp(kind))
+    shadowing: Any = Wrapper(inner)
+    shadowing.app = "a site"
+    holding, adapter = OwnAdapter(), OwnAdapter()
+    holding.app, adapter.app = inner, ObjectApp(kind)
+    simple: Any = Echo()
+    simple.app = ObjectApp(kind)
+    for app in (inner, Wrapper(inner), adapter, shadowing, holding, to_raft_app(simple)):
+        RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": "127.0.0.1:7001"})
+    flush_logs(30)
+    named = [message.split()[0] for message in caplog.messages if "checks no replay" in message]
+    assert named == (["Wrapper", "OwnAdapter", "Echo"] if kind is Tally else [])
 
 
 def test_misspelt_offer_is_an_error() -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 
 from geraft.errors import SnapshotFailed
 from geraft.objects.default_hash import hash_attributes
+from geraft.objects.name_guard import NameGuard
 from geraft.objects.omitted import omit_instructions
 from geraft.objects.replay_check import NO_STEP, ReplayCheck
 from geraft.objects.snapshots import CHECKED_PARTS_MAX
@@ -57,6 +58,7 @@ class UserClassChecks:
         self._copier = copier
         self._budget = TimeBudget(SMALL_STATE_SHARE)
         self.object_name = live.name
+        self.name_guard = NameGuard(live)
         self.make_adapter = live.kind._geraft_make_adapter
         self.has_user_code = bool(user_code)
         self.default_hash = None if has_own_hash else self._hash_attributes

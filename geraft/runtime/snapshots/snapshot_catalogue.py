@@ -288,7 +288,9 @@ class SnapshotCatalogue:
 
     # At the start
 
-    def recover(self, state: StoredState, skipped: Mapping[int, StorageError]) -> Snapshot | None:
+    def recover(
+        self, state: StoredState, skipped: Mapping[int, StorageError], commands_after: Callable[[int], Iterator[bytes]]
+    ) -> Snapshot | None:
         """Install the newest readable snapshot in the app, and return it.
 
         Return None if there is no such snapshot and the log begins at index 1. Damaged snapshots are reported, and
@@ -296,9 +298,10 @@ class SnapshotCatalogue:
         work.
 
         skipped: the errors of the snapshots that the app has found damaged, by index.
+        commands_after: a function that yields the app's commands that the log has after an index.
 
         Raises StorageCorrupt if the log was compacted and no readable snapshot covers the removed entries. Raises
-        StorageForeign if the snapshots belong to another app.
+        StorageForeign if the snapshots or the log belong to another app.
         """
         chosen = foreign = None
         for snapshot in reversed(state.snapshots):
@@ -311,6 +314,7 @@ class SnapshotCatalogue:
                 self._app.install_snapshot(snapshot.index)
             except StorageError as error:
                 if isinstance(error, StorageForeign):
+                    self._extension.on_foreign_snapshot(snapshot.index, error, commands_after)
                     foreign = error
                 self.damaged[snapshot.index] = f"snapshot {snapshot.index} can't be read: {error}"
                 log.error("%s", self.damaged[snapshot.index])
@@ -335,6 +339,7 @@ class SnapshotCatalogue:
                     f" ({reasons}). Restore the files of the snapshots, which an earlier start may have moved to"
                     f" set-aside/. If they are lost, {REPLACEMENT_ADVICE}"
                 )
+            self._extension.before_empty_state(commands_after(0))
             self._app.install_snapshot(None)
         self._begin_with(state)
         return chosen

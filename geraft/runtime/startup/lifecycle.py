@@ -7,7 +7,8 @@ A node starts in this order (NodeRuntime._begin):
 1. The log writer opens the store, and checks or initialises it. Before the store is created or initialised, the applier
    looks for files that contradict it [find_files].
 2. The applier ends the read lease of an earlier process, and opens the app's files [before_restore]. It restores the
-   app from its own disk, or from the newest snapshot that is readable and that the hook has not excluded.
+   app from its own disk, or from the newest snapshot that is readable and that the hook has not excluded. The data
+   of another app ends the start [on_foreign_snapshot, before_empty_state].
 3. The hub creates the core, the transport and the node loop, but starts none of them.
 4. The applier starts the extension [on_start]. If that asks for a replay, the applier applies these entries
    [before_batch, after_batch, after_replay]. An error fails the start, and the log is then unchanged.

@@ -1,0 +1,33 @@
+"""Warns about a wrapper that hides an editable app from its node, which then checks no replay."""
+
+from __future__ import annotations
+
+from geraft.app import RaftApp
+from geraft.common.logs import Logger
+from geraft.runtime.extension import extension_of
+from geraft.simple import SimpleRaftApp
+
+log = Logger(__name__)
+
+WRAPPERS_MAX = 8
+"""Number of attributes `app` that the check follows. They may form a cycle."""
+
+
+def warn_about_wrapper(outer: RaftApp) -> None:
+    """Log a warning if the app that a node runs hides an editable app behind its attribute `app`."""
+    app: object = outer
+    wrapper = type(outer)
+    for _ in range(WRAPPERS_MAX):
+        if not isinstance(app, RaftApp | SimpleRaftApp):
+            return
+        if wrapper.__module__.startswith("geraft."):
+            wrapper = type(app)
+        if extension_of(app, outer).is_hidden:
+            log.warning(
+                "%s hides the class that it wraps, so the node checks no replay, and an edit of that class can change"
+                " stored data unnoticed. Give the wrapper no attribute `app` of its own, and forward unknown"
+                " attributes with __getattr__ (docs/state-machine.md#wrapping-another-state-machine)",
+                wrapper.__name__,
+            )
+            return
+        app = getattr(app, "app", None)
