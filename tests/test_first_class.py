@@ -31,12 +31,13 @@ structures = store()
 """
 FLASK = """
 import flask, flask_session
-from geraft_flask import Geraft, GeraftCache
+from geraft_flask import Geraft
+from geraft_flask.cache import GeraftCache
 
 app = flask.Flask("shop")
 app.config.update(SECRET_KEY="key")
 SETTING
-app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=GeraftCache(app, name="sessions"))
+app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=GeraftCache("sessions"))
 flask_session.Session(app)
 
 @app.get("/")
