@@ -16,7 +16,7 @@ WRAPPERS_MAX = 8
 def warn_about_wrapper(outer: RaftApp) -> None:
     """Log a warning if the app that a node runs hides an editable app behind its attribute `app`."""
     app: object = outer
-    wrapper = type(outer)
+    wrapper: type = type(outer)
     for _ in range(WRAPPERS_MAX):
         if not isinstance(app, RaftApp | SimpleRaftApp):
             return

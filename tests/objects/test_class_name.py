@@ -11,8 +11,9 @@ import pytest
 from restarts import STRUCTURES, Machine, bank_class, in_class
 
 from geraft import signals
-from geraft.errors import GeraftError, Refused, StorageForeign
-from geraft.objects.calls import pack_batch, pack_call, peek_class_name, seal_method
+from geraft.errors import GeraftError, ReadFailed, Refused, StorageForeign
+from geraft.objects.app import ObjectApp
+from geraft.objects.calls import pack_batch, pack_call, pack_method_check, peek_class_name, read_answer, seal_method
 from geraft.objects.snapshots import advise_name
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
@@ -180,3 +181,14 @@ def test_name_is_found_in_calls_and_batches_only() -> None:
     call = deposit_call(bank_class())
     commands = [call, pack_batch([call]), pack_batch([call] * 70_000), pack_batch([]), b"", b"Bank", call[:9]]
     assert list(map(peek_class_name, commands)) == ["Bank"] * 3 + [""] * 4
+
+
+def test_rule_41_node_that_has_skipped_all_calls_answers_no_query() -> None:
+    app = ObjectApp(renamed())
+    app._name_guard.is_watching = True  # as after the start of its node
+    with pytest.raises(Refused):
+        app.process_write(deposit_call(bank_class()), 1)
+    with pytest.raises(ReadFailed, match='name="Bank"'):
+        app.process_read(pack_method_check([]))
+    app.process_write(deposit_call(renamed()), 2)
+    assert read_answer(app.process_read(pack_method_check([]))) == []
