@@ -362,7 +362,7 @@ def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> No
     """Check that the app's class matches the data in the store, and raise if it does not.
 
     The app must be able to load the newest snapshot. Without a snapshot, the calls in the log must name the app's
-    class. The check is needed because a node with the wrong class would not fail: it would skip the data and continue.
+    class. A node makes a similar check, but its error does not name --app.
     """
     from geraft.core.entries import EntryKind
     from geraft.objects import method_calls

@@ -124,7 +124,7 @@ def test_rule_40_old_log_is_refused_until_it_is_recovered(
         (directory / "log.db.commit").unlink()
     (tmp_path / "old").replace(directory / "log.db")
     before = data_in(directory)
-    with pytest.raises(StorageCorrupt, match=r"is an older copy.*geraft recover"), site(directory, members):
+    with pytest.raises(StorageCorrupt, match=r"is an older copy.*newest log back"), site(directory, members):
         pass
     assert data_in(directory) == before
     recovery.recover(SqliteStorage(directory / "log.db"))

@@ -138,11 +138,10 @@ class LogCheck:
         places = sorted({os.path.dirname(path) for path in files.paths})
         if snapshots:
             places.append(parts.app.snapshots_directory or "its snapshot repository")
-        if_lost = "start the other members first, or restore a backup" if others else "restore a backup"
         raise StorageForeign(
             f"{self._log_name} {finding}, but the node has data of an earlier log in {' and '.join(places)}. Nothing"
-            f" was deleted: put that log back, and start the node again. If the log is lost, keep the data, and"
-            f" {if_lost}. A new cluster needs another directory, and another place for its snapshots",
+            " was deleted: put that log back, and start the node again. If the log is lost, keep the data, and"
+            ' see "The Raft log is missing or older than the other files" in docs/troubleshooting.md',
             path=parts.storage.path,
         )
 
@@ -157,11 +156,9 @@ class LogCheck:
         if self._finds_leader(others):
             log.error("%s: %s. The node goes on, because the other members have a leader", self._spec.label, finding)
             return
-        if_lost = "start the other members first, or " if others else ""
         raise StorageCorrupt(
-            f"{finding}. Nothing was deleted: put all files of the newest log back, or correct the place of the"
-            f" snapshots. If that log is lost, {if_lost}restore a backup. Without a backup, run geraft recover to"
-            " continue with this log and without the later writes",
+            f"{finding}. Nothing was deleted: put all files of the newest log back. If that log is lost, keep the data,"
+            ' and see "The Raft log is missing or older than the other files" in docs/troubleshooting.md',
             path=self._parts.storage.path,
         )
 
