@@ -71,6 +71,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             self.state_hash_version = getattr(kind, "state_hash_version", 1)
             self.state_hash = self._hash_state  # type: ignore[method-assign]  # otherwise there is no hash
         self._digests = StateDigests(self._own_hash.try_hash, self.state_hash_version)
+        self.state_hash_version ^= live.state._geraft_hash_variant()  # only between nodes: a replay is still compared
         self._check = ReplayCheck(live.name, self._digests)
         self._undo = UndoLog(live, self._dispatcher, self._check)
         self._copier = StateCopier(live, self._undo, has_user_code=bool(self._user_code))

@@ -40,6 +40,9 @@ BATCH_CALLS_MAX = 1000
 IDENTIFIER_BYTES_MAX = 256
 """Size up to which peek_method_names decodes the identifier of a method. Those of structures take about 40 bytes."""
 
+FIRST_IDENTIFIER_BYTES_MAX = 4096
+"""The same limit for peek_class_name, which decodes only one identifier."""
+
 LIST_MARKERS = frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])
 """The bytes with which a list begins in MessagePack."""
 
@@ -196,7 +199,7 @@ def peek_class_name(command: bytes) -> str:
     sealed = next(items, b"")
     if sealed == BATCH:
         sealed = next(_leading_bytes(next(items, b"")), b"")
-    if len(sealed) <= IDENTIFIER_BYTES_MAX:
+    if len(sealed) <= FIRST_IDENTIFIER_BYTES_MAX:
         with suppress(ClassMismatch, Malformed, ValueError):
             _, name, _, _, _ = unseal(sealed)
             if type(name) is str:

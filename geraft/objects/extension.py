@@ -7,13 +7,13 @@ entries.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from geraft.app import RaftApp
-from geraft.errors import StorageForeign
+from geraft.errors import Refused, StorageError
 from geraft.objects.state_machine.user_class import UserClassChecks
 from geraft.runtime.extension import NodeExtension
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from geraft.objects.outcome_record import OutcomeRecord
     from geraft.runtime.node_view import NodeView
     from geraft.runtime.reports.status import NodeStatus
+    from geraft.storage.base import StoredState
 
 
 class ObjectExtension(NodeExtension):
@@ -43,6 +44,7 @@ class ObjectExtension(NodeExtension):
         self._record: OutcomeRecord | None = None
         adapted = getattr(outer, "app", None) if isinstance(outer, RaftApp) else None
         self._is_checked = getattr(adapted, "_geraft_user_class", None) is checks
+        self._has_user_app = not all(type(app).__module__.startswith("geraft.") for app in (outer, adapted))
         self.is_editable = self._is_checked and checks.has_user_code
         self.is_hidden = checks.has_user_code and not self._is_checked
         self.default_hash = checks.default_hash if self._is_checked else None
@@ -50,13 +52,18 @@ class ObjectExtension(NodeExtension):
 
     # Start and stop
 
-    def on_foreign_snapshot(
-        self, index: int, error: StorageForeign, commands_after: Callable[[int], Iterator[bytes]]
-    ) -> None:
-        self._checks.name_guard.check_snapshot(index, error, commands_after)
+    def before_restore(
+        self, state: StoredState, read_log: Callable[[int, int, int], list[EntryBatch]]
+    ) -> Mapping[int, StorageError]:
+        is_for_database = self.may_change_files or (lambda command: False)
+        self._checks.name_guard.begin(state, read_log, is_for_database=is_for_database, is_wrapped=self._has_user_app)
+        return {}
 
-    def before_empty_state(self, commands: Iterator[bytes]) -> None:
-        self._checks.name_guard.check_log(commands)
+    def on_foreign_snapshot(self) -> bool:
+        return self._checks.name_guard.can_skip_snapshot()
+
+    def before_empty_state(self) -> None:
+        self._checks.name_guard.check_log()
 
     def on_start(self, node: NodeView) -> int:
         # Here, as they load gevent and the core, which an object without a node does not need.
@@ -64,7 +71,7 @@ class ObjectExtension(NodeExtension):
         from geraft.objects.outcome_record import OutcomeRecord
 
         self._node = node
-        self._checks.name_guard.is_watching = True
+        self._checks.name_guard.watch(node.raft.log_base_index)
         if not (self.is_editable and node.snapshots_path):
             return 0
         self._record = OutcomeRecord(node.snapshots_path, node.raft.store_id, node.raft.log_base_index)
@@ -123,7 +130,9 @@ class ObjectExtension(NodeExtension):
 
     def before_append(self, calls: list[Call]) -> list[Call]:
         guard = self._checks.name_guard
-        return list(filter(guard.admit, calls)) if guard.is_watching else calls
+        if not guard.is_watching:
+            return calls
+        return [call for call in calls if not _refuse(call, guard.why_refused(call.message))]
 
     # Reports
 
@@ -138,3 +147,17 @@ class ObjectExtension(NodeExtension):
 
     def needs_newer_code(self) -> bool:
         return self._is_checked and self._checks.take_missing_method()
+
+
+def _refuse(call: Call, reason: str) -> bool:
+    """Refuse a write for the app if there is a reason, and return whether it was refused."""
+    if not reason:
+        return False
+    # Here, as they load gevent.
+    from geraft.calls.requests import CallKind
+    from geraft.threads.waiters import fail
+
+    is_for_app = call.kind in (CallKind.APPLY, CallKind.COMMIT)
+    if is_for_app:
+        fail([call], Refused(reason))
+    return is_for_app

@@ -7,74 +7,136 @@ renamed class would begin with an empty state, and its snapshots would replace t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from geraft.errors import Refused, StorageCorrupt, StorageForeign
-from geraft.objects.calls import peek_class_name
-from geraft.objects.snapshots import RestoreMethodMissing, other_name_error
-from geraft.objects.state_machine.live_object import LiveObject
+from geraft.errors import StorageForeign
+from geraft.objects.calls import pack_batch, peek_class_name
+from geraft.objects.snapshots import class_line, other_name_error
 
 if TYPE_CHECKING:
-    from geraft.calls.requests import Call
+    from geraft.core.entries import EntryBatch
+    from geraft.storage.base import StoredState
+
+READ_BYTES = 256 * 1024
+WITHOUT_DATA = b"", pack_batch([])
+
+
+class _Survey(NamedTuple):
+    """The commands in the log at the node's start, up to the first call of the node's class."""
+
+    has_own_call: bool = False
+    other_name: str = ""
+    has_database_command: bool = False
+    has_unknown_command: bool = False
 
 
 class NameGuard:
-    """Compares the name of the node's class with the names in calls, until the node has applied a call of its class.
+    """Compares the name of the node's class with the names in calls. For the applier, unless stated otherwise.
 
-    is_watching: whether the node has started, and has applied no such call since. Any thread may read it.
+    is_watching: whether the node has started, and has applied no call of its class since. Any thread may read it.
     """
 
-    def __init__(self, live: LiveObject) -> None:
-        self._live = live
-        self._has_own_calls = False
+    def __init__(self, kind: Any) -> None:
+        self._kind = kind
+        self._name = kind._geraft_name
         self._skipped_name = ""
         self.is_watching = False
 
-    def check_snapshot(
-        self, index: int, error: StorageForeign, commands_after: Callable[[int], Iterator[bytes]]
-    ) -> None:
-        """Raise the error of a snapshot that the class can't load, unless the class has run here since."""
-        after_index = 0 if isinstance(error, RestoreMethodMissing) else index
-        if self._live.name not in map(peek_class_name, commands_after(after_index)):
-            raise error
+    # The start
 
-    def check_log(self, commands: Iterator[bytes]) -> None:
-        """Raise StorageForeign if the whole log has calls, but none of this class."""
-        last_name = ""
-        try:
-            for last_name in filter(None, map(peek_class_name, commands)):
-                if last_name == self._live.name:
-                    self._has_own_calls = True
-                    return
-        except StorageCorrupt:
-            pass  # the node reports the damage when it reaches that entry
-        if last_name:
-            raise other_name_error("the log", last_name, self._live.kind)
+    def begin(
+        self,
+        state: StoredState,
+        read_log: Callable[[int, int, int], list[EntryBatch]],
+        *,
+        is_for_database: Callable[[bytes], bool],
+        is_wrapped: bool,
+    ) -> None:
+        """Note the log of a starting node. is_wrapped: whether a user's app may have commands in its own format."""
+        self._state = state
+        self._read_log = read_log
+        self._is_for_database = is_for_database
+        self._is_wrapped = is_wrapped
+        self._skipped_name = ""
+        vars(self).pop("_survey", None)  # an app may serve one node after another
+
+    def can_skip_snapshot(self) -> bool:
+        """Return whether the class may go on without a foreign snapshot: it has run here, or it would skip nothing."""
+        survey = self._survey
+        return survey.has_own_call or not (self._state.base.index or survey.other_name or survey.has_unknown_command)
+
+    def check_log(self) -> None:
+        """Raise StorageForeign if the whole log has data that the class would skip, and no call of the class."""
+        survey = self._survey
+        if survey.other_name:
+            raise other_name_error("the log", survey.other_name, self._kind)
+        if survey.has_unknown_command and not (survey.has_database_command or self._is_wrapped):
+            message = f"the log has only commands of another app than {self._name}. Nothing is lost: pass that app"
+            if self._kind._geraft_make_adapter is None:
+                message += f", or, to add a class to the databases of a site: {class_line('Structures', self._kind)}"
+            raise StorageForeign(message)
+
+    @cached_property
+    def _survey(self) -> _Survey:
+        other_name = ""
+        has_database_command = has_unknown_command = False
+        for command in self._logged_commands():
+            name = peek_class_name(command)
+            if name == self._name:
+                return _Survey(has_own_call=True)
+            other_name = name or other_name
+            has_database_command |= self._is_for_database(command)
+            has_unknown_command |= self._is_unknown(command)
+        return _Survey(False, other_name, has_database_command, has_unknown_command)
+
+    def _is_unknown(self, command: bytes) -> bool:
+        return not (command in WITHOUT_DATA or self._is_for_database(command) or peek_class_name(command))
+
+    def _logged_commands(self) -> Iterator[bytes]:
+        # Here, as an object without a node does not need the core.
+        from geraft.core.entries import EntryKind
+        from geraft.replicated.encoding import decode_session_write
+
+        index, last_index = self._state.base.index, self._state.last_entry.index
+        while index < last_index and (batches := self._read_log(index + 1, last_index, READ_BYTES)):
+            for batch in batches:
+                if batch.kind is EntryKind.COMMAND:
+                    yield from batch.commands
+                elif batch.kind is EntryKind.SESSION:
+                    yield from (write[-1] for write in map(decode_session_write, batch.commands) if write is not None)
+            index = batches[-1].last_index
+
+    # The running node
+
+    def watch(self, base_index: Callable[[], int]) -> None:
+        """Begin to check the commands. base_index: a function that returns the last entry that was cut from the log."""
+        self._base_index = base_index
+        self.is_watching = True
 
     def note_command(self, command: bytes) -> None:
         """Note a command that is about to be applied. A new node learns its cluster's class only in this way."""
         name = peek_class_name(command)
-        if name == self._live.name:
+        if name == self._name:
             self.is_watching = False
             self._skipped_name = ""
-        elif name and not self._has_own_calls:
+        elif name and not self._base_index() and not self._survey.has_own_call:
             self._skipped_name = name
 
     @property
     def error(self) -> StorageForeign | None:
-        """The error to report if the state is empty because all calls so far were for another class. Any thread."""
+        """The error to report if all calls since the first entry were for another class. Any thread."""
         name = self._skipped_name
-        return other_name_error("the log", name, self._live.kind) if name and not self._live.has_log_data else None
+        return other_name_error("the log", name, self._kind) if name and not self._base_index() else None
 
-    def admit(self, call: Call) -> bool:
-        """Return whether a leader may append the write, and refuse it otherwise. For the node loop.
+    def why_refused(self, command: bytes) -> str:
+        """Return why a leader must not append the command; "" if it may. Any thread.
 
-        A client's call for another class must not become the first call in the log, as it would stop all nodes.
+        The command of a wrong client must not become the first in the log, as all nodes would take it for the data.
         """
-        name = peek_class_name(call.message)
-        if name in ("", self._live.name):
-            return True
-        from geraft.threads.waiters import fail  # here, as it loads gevent
-
-        fail([call], Refused(f"this is no command of a {self._live.name}: it is for a {name}"))
-        return False
+        name = peek_class_name(command)
+        if name not in ("", self._name):
+            return f"this is no command of a {self._name}: it is for a {name}"
+        if self._is_unknown(command) and not self._is_wrapped:
+            return f"this is no command of a {self._name}: no call of a method"
+        return ""

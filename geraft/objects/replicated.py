@@ -250,6 +250,10 @@ class ReplicatedObject:
         """
         return None
 
+    def _geraft_hash_variant(self) -> int:
+        """Return a number below 2**31 for a new object. Nodes compare their states only if their numbers are equal."""
+        return 0
+
     def _geraft_begin_hash(self, full: bool) -> GradualStateHash | None:
         """Begin a state hash that is computed while commands continue; None if state_hash is fast enough."""
         return None

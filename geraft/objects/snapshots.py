@@ -44,10 +44,6 @@ LARGE_OWN_BYTES = 2**16
 MessagePack header of the same length."""
 
 
-class RestoreMethodMissing(StorageForeign):
-    """A snapshot has the name of the class, but a format of its own that the class can't read."""
-
-
 class GradualSnapshot(Protocol):
     """A snapshot that an object encodes itself, in steps of a millisecond, while commands continue to change it."""
 
@@ -195,7 +191,7 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
         raise StorageCorrupt(f"the snapshot of a {name} can't be read: {error}") from None
     if own is not None:
         if not has_snapshot_methods(type(state)):
-            raise RestoreMethodMissing(
+            raise StorageForeign(
                 f"the snapshot was made by {name}.snapshot(), which this class no longer has: define snapshot() and"
                 " restore() again to load it"
             )
@@ -243,11 +239,16 @@ def advise_name(stored_name: str, kind: Any) -> str:
     """Return the step by which a program with the class `kind` gets the data that is stored under another name."""
     if kind.__module__.startswith("geraft."):
         return f"pass the class {stored_name} in place of {kind.__name__}"
+    line = class_line(stored_name, kind)
+    return f"pass that class, or, if {kind.__name__} replaces it, keep the stored name: {line}"
+
+
+def class_line(stored_name: str, kind: Any) -> str:
+    """Return the first line that the class `kind` needs for the data of this name."""
     bases = [base.__name__ for base in kind.__bases__]
     if stored_name == "Structures" and stored_name not in [base.__name__ for base in kind.__mro__]:
         bases = [*(base for base in bases if base != "ReplicatedObject"), stored_name]
-    line = f'class {kind.__name__}({", ".join(bases)}, name="{stored_name}")'
-    return f"pass that class, or, if {kind.__name__} replaces it, keep the stored name: {line}"
+    return f'class {kind.__name__}({", ".join(bases)}, name="{stored_name}")'
 
 
 def has_snapshot_methods(kind: type) -> bool:

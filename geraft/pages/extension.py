@@ -74,6 +74,7 @@ class DatabasesExtension(ObjectExtension):
             return False  # the node may never need a damaged entry that a snapshot covers
 
     def before_restore(self, state: StoredState, read_log: ReadLog) -> Mapping[int, StorageError]:
+        super().before_restore(state, read_log)
         self._app.open_files(partial(_read_command, state, read_log))
         if state.identity is None or not state.configurations:
             return {}

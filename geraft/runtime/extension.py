@@ -7,11 +7,11 @@ in which a node calls the hooks of its start and stop. node_view.py has what an 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.app import RaftApp
-from geraft.errors import StorageCorrupt, StorageError, StorageForeign
+from geraft.errors import StorageCorrupt, StorageError
 from geraft.replicated.space_needs import CHANGES, SpaceNeed
 
 if TYPE_CHECKING:  # an app that runs without a node loads neither gevent nor the core
@@ -63,17 +63,13 @@ class NodeExtension:
         """
         return {}
 
-    def on_foreign_snapshot(
-        self, index: int, error: StorageForeign, commands_after: Callable[[int], Iterator[bytes]]
-    ) -> None:
-        """The app has rejected an intact snapshot at the start. Raise, unless an earlier state and the log replace it.
+    def on_foreign_snapshot(self) -> bool:
+        """The app has rejected an intact snapshot at the start. Return whether an earlier state and the log may replace
+        that snapshot. Otherwise the start fails."""
+        return False
 
-        commands_after: a function that yields the app's commands that the log has after an index.
-        """
-        raise error
-
-    def before_empty_state(self, commands: Iterator[bytes]) -> None:
-        """The app is about to start without a snapshot. Raise if the commands of the log are another app's."""
+    def before_empty_state(self) -> None:
+        """The app is about to start without a snapshot. Raise StorageForeign if the log belongs to another app."""
 
     def on_start(self, node: NodeView) -> int:
         """The app is restored, and the node has neither applied an entry nor sent a message. Return the last entry

@@ -8,7 +8,6 @@ import pytest
 from released import Export, run
 
 import geraft
-from geraft.errors import StorageForeign
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
@@ -44,5 +43,5 @@ def test_directory_keeps_opening_under_its_new_name(tmp_path: Path, export: Expo
     ):
         assert list(shop.list("runs")) == list(joined.list("runs")) == ["Shop"]
         shop.node.take_snapshot()
-    with pytest.raises(StorageForeign, match="pass the class Shop"):
-        geraft.open(tmp_path / "n1", Structures, id="n1")
+    with geraft.open(tmp_path / "n1", Structures, id="n1") as store, geraft.open(tmp_path / "n2", Structures, id="n2"):
+        assert list(store.list("runs")) == ["Structures"]  # the whole log still allows a return

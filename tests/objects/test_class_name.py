@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -10,11 +10,14 @@ from zlib import crc32
 import pytest
 from restarts import STRUCTURES, Machine, bank_class, in_class
 
+import geraft.db
+import geraft.sql
 from geraft import signals
 from geraft.errors import GeraftError, ReadFailed, Refused, StorageForeign
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_batch, pack_call, pack_method_check, peek_class_name, read_answer, seal_method
 from geraft.objects.snapshots import advise_name
+from geraft.storage.transitions import EMPTY_STATE
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -95,12 +98,54 @@ def test_rule_41_first_class_keeps_the_structures(tmp_path: Path, base: str, has
         assert (store.dict("sessions").copy(), store.all()) == ({"ann": 1, "eve": 2}, {"bob": 5})
 
 
-def test_rule_41_snapshot_is_refused_although_the_log_has_no_call(tmp_path: Path) -> None:
+def test_rule_41_snapshot_of_another_class_is_not_reported_as_damaged(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     with machine.run() as bank:
-        bank.all()
+        bank.deposit("bob", 5)
         bank.node.take_snapshot()
-    assert advice_of(machine, renamed()) == LINE
+    with pytest.raises(StorageForeign, match="the snapshot is of a Bank"), machine.open(renamed()):
+        pass
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_rule_41_databases_open_only_with_a_class_that_has_them(tmp_path: Path, has_snapshot: bool) -> None:
+    machine = Machine(tmp_path)
+    with machine.open(Structures) as store, closing(geraft.db.connect(store)) as database:
+        database.executescript("CREATE TABLE notes AS SELECT 'tea'")
+        if has_snapshot:
+            store.node.take_snapshot()
+    assert advice_of(machine, renamed()) == 'class Store(Structures, name="Structures")'
+    with machine.run(STRUCTURES) as bank, closing(geraft.db.connect(bank)) as database:
+        assert database.execute("SELECT * FROM notes").fetchall() == [("tea",)]
+
+
+def test_rule_41_log_of_another_app_is_refused(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    with machine.open(geraft.sql.Database) as database:
+        database.execute("CREATE TABLE notes (text)")
+    assert advice_of(machine, Structures) == "pass that app"
+
+
+def test_rule_41_snapshot_from_before_the_first_call_does_not_decide_the_name(tmp_path: Path) -> None:
+    *others, last = three_machines(tmp_path)
+    with ExitStack() as stack:
+        banks = [stack.enter_context(machine.run()) for machine in (*others, last)]
+        patient(banks[-1]).all()
+        banks[-1].node.take_snapshot()
+    with ExitStack() as stack:
+        stores = [patient(stack.enter_context(machine.open(renamed()))) for machine in others]
+        stores[0].deposit("bob", 5)
+        with pytest.raises(GeraftError), last.run() as bank:
+            patient(bank).all()
+        with last.open(renamed()) as store:
+            assert patient(store).all() == {"bob": 5}
+
+
+def test_deploy_that_creates_a_structure_in_init_compares_only_equal_versions() -> None:
+    edit = "super().__init__()", "super().__init__(); self.dict('accounts')['house'] = 100"
+    kinds = Structures, bank_class(STRUCTURES), bank_class(STRUCTURES, edit), bank_class(STRUCTURES, edit)
+    plain, unfilled, filled, filled_again = (ObjectApp(kind).state_hash_version for kind in kinds)
+    assert plain == unfilled != filled == filled_again
 
 
 def test_rule_41_rolling_deploy_is_refused_until_the_name_is_kept(tmp_path: Path) -> None:
@@ -138,6 +183,8 @@ def test_rule_41_call_of_another_class_stops_no_new_cluster(tmp_path: Path) -> N
         with machine.run(STRUCTURES) as bank:
             with pytest.raises(Refused, match="it is for a Store"):
                 bank.node.apply(deposit_call(renamed()))
+            with pytest.raises(Refused, match="no command of a Bank"):
+                bank.node.apply(b"for another app")
             assert bank.all() == {"bob": 0}
 
 
@@ -185,7 +232,8 @@ def test_name_is_found_in_calls_and_batches_only() -> None:
 
 def test_rule_41_node_that_has_skipped_all_calls_answers_no_query() -> None:
     app = ObjectApp(renamed())
-    app._name_guard.is_watching = True  # as after the start of its node
+    app._name_guard.begin(EMPTY_STATE, lambda *_: [], is_for_database=bool, is_wrapped=False)
+    app._name_guard.watch(lambda: 0)
     with pytest.raises(Refused):
         app.process_write(deposit_call(bank_class()), 1)
     with pytest.raises(ReadFailed, match='name="Bank"'):

@@ -710,7 +710,7 @@ def test_snapshot_that_can_not_be_deleted_is_left_for_the_next_start(
         desk.snapshot_manager.discard(5, fetched=False)
         desk.settle()
     assert not desk.crashes and desk.app.held == {5: b"outdated"}
-    desk.snapshot_manager.recover(MemoryStorage().open(), {}, lambda index: iter(()))
+    desk.snapshot_manager.recover(MemoryStorage().open(), {})
     assert desk.app.held == {}
 
 

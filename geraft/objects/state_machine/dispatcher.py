@@ -197,7 +197,7 @@ class Dispatcher:
         name = self._live.name
         self._unknown_commands.report(
             f"it is none of a {name}: {error}",
-            f"If the class was renamed, class {name}(..., name=...) keeps the earlier data, but loses what was written"
+            "If the class was renamed, its keyword name=... keeps the earlier data, but loses what was written"
             " under the present name. If the data belongs to another app, stop this node",
             knows_any=self._live.has_log_data,
         )

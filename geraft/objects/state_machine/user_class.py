@@ -58,7 +58,7 @@ class UserClassChecks:
         self._copier = copier
         self._budget = TimeBudget(SMALL_STATE_SHARE)
         self.object_name = live.name
-        self.name_guard = NameGuard(live)
+        self.name_guard = NameGuard(live.kind)
         self.make_adapter = live.kind._geraft_make_adapter
         self.has_user_code = bool(user_code)
         self.default_hash = None if has_own_hash else self._hash_attributes

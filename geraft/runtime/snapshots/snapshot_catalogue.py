@@ -288,9 +288,7 @@ class SnapshotCatalogue:
 
     # At the start
 
-    def recover(
-        self, state: StoredState, skipped: Mapping[int, StorageError], commands_after: Callable[[int], Iterator[bytes]]
-    ) -> Snapshot | None:
+    def recover(self, state: StoredState, skipped: Mapping[int, StorageError]) -> Snapshot | None:
         """Install the newest readable snapshot in the app, and return it.
 
         Return None if there is no such snapshot and the log begins at index 1. Damaged snapshots are reported, and
@@ -298,7 +296,6 @@ class SnapshotCatalogue:
         work.
 
         skipped: the errors of the snapshots that the app has found damaged, by index.
-        commands_after: a function that yields the app's commands that the log has after an index.
 
         Raises StorageCorrupt if the log was compacted and no readable snapshot covers the removed entries. Raises
         StorageForeign if the snapshots or the log belong to another app.
@@ -313,10 +310,13 @@ class SnapshotCatalogue:
                 self._check(snapshot)
                 self._app.install_snapshot(snapshot.index)
             except StorageError as error:
+                reason = str(error)
                 if isinstance(error, StorageForeign):
-                    self._extension.on_foreign_snapshot(snapshot.index, error, commands_after)
+                    if not self._extension.on_foreign_snapshot():
+                        raise
                     foreign = error
-                self.damaged[snapshot.index] = f"snapshot {snapshot.index} can't be read: {error}"
+                    reason = "it was made by another app, or by another version of this one"
+                self.damaged[snapshot.index] = f"snapshot {snapshot.index} can't be read: {reason}"
                 log.error("%s", self.damaged[snapshot.index])
                 self._report_failure(snapshot.index, error)
                 continue
@@ -339,7 +339,7 @@ class SnapshotCatalogue:
                     f" ({reasons}). Restore the files of the snapshots, which an earlier start may have moved to"
                     f" set-aside/. If they are lost, {REPLACEMENT_ADVICE}"
                 )
-            self._extension.before_empty_state(commands_after(0))
+            self._extension.before_empty_state()
             self._app.install_snapshot(None)
         self._begin_with(state)
         return chosen

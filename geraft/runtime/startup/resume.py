@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import partial
 
 from geraft.app import RaftApp, overrides_state_hash
-from geraft.core.entries import NO_TIME, EntryKind
+from geraft.core.entries import NO_TIME
 from geraft.core.parts.app import StateCheckMode
 from geraft.core.snapshots import Snapshot
-from geraft.replicated.encoding import decode_session_write
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.clock_anchor import ClockAnchorFile
 from geraft.runtime.commit_record import CommitRecord
@@ -19,8 +18,6 @@ from geraft.runtime.log_io import read_log
 from geraft.runtime.loop.raft_driver import time_of_last_entry
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 from geraft.storage.base import RaftStorage, StoredState
-
-READ_BYTES = 256 * 1024
 
 
 class StoreOpener:
@@ -69,23 +66,9 @@ def restore_app(
     skipped = extension.before_restore(state, partial(read_log, storage))
     if applier.resume_from_app_disk(state):
         return snapshot_manager.keep(state)
-    snapshot = snapshot_manager.recover(state, skipped, partial(_commands_after, state, storage))
+    snapshot = snapshot_manager.recover(state, skipped)
     applier.resume_from_snapshot(snapshot)
     return snapshot
-
-
-def _commands_after(state: StoredState, storage: RaftStorage, index: int) -> Iterator[bytes]:
-    """Yield the app's commands that the log has after the index. Raises StorageError."""
-    index = max(index, state.base.index)
-    last_index = state.last_entry.index
-    while index < last_index and (batches := read_log(storage, index + 1, last_index, READ_BYTES)):
-        for batch in batches:
-            commands = batch.commands[index + 1 - batch.first_index :]
-            index = batch.last_index
-            if batch.kind is EntryKind.COMMAND:
-                yield from commands
-            elif batch.kind is EntryKind.SESSION:
-                yield from (write[-1] for write in map(decode_session_write, commands) if write is not None)
 
 
 def usable_snapshots(state: StoredState, restored: Snapshot | None) -> list[Snapshot]:

@@ -9,6 +9,7 @@ from io import BytesIO
 from operator import itemgetter
 from typing import Any, ClassVar, TypeVar
 from weakref import WeakSet, ref
+from zlib import crc32
 
 from geraft.errors import Refused
 from geraft.objects.methods import LINK, Method, command, query
@@ -319,6 +320,11 @@ class StructureState(ReplicatedObject):
 
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
         return not is_built_in(method.function) or check_arguments(self._held, method, arguments)
+
+    def _geraft_hash_variant(self) -> int:
+        # A restore keeps the structures of __init__. During the deploy that adds one, no snapshot could make the states
+        # equal, so each restarted node would stay in quarantine.
+        return crc32(ascii(sorted(self._held)).encode()) % HASH_METHOD if self._held else 0
 
     def _geraft_listener(self) -> TopicListener | None:
         """Return the listener that wakes the waiting callers of this process; None if the leader runs in
