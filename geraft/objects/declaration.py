@@ -1,14 +1,19 @@
-"""Finds the variables that a class lists in its keyword `replicated_variables`."""
+"""Finds and checks the variables that a class lists in its keyword `replicated_variables`."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from contextlib import suppress
+from copy import copy
 from types import ModuleType
 from typing import Any
 
 from geraft.errors import ConfigError
 from geraft.objects.carried_variables import OF_OBJECT
+from geraft.objects.exact_copy import ExactValues
 from geraft.objects.outer_state import OuterState, Variable
+from geraft.objects.snapshots import is_mutable
 
 Key = tuple[str, str]
 """The owner and the name of a variable. OF_OBJECT stands for the class from which the object gets the name."""
@@ -80,3 +85,38 @@ def _find_module(name: str, declaring: type) -> dict[str, Any]:
     if module is not own and getattr(module, "__file__", "") == getattr(own, "__file__", None):
         raise LookupError(f'the module {name} is a second copy of {declaring.__module__}: leave out "{name}:"')
     return vars(module)
+
+
+def check_parts_have_no_names(values: dict[Variable, Any], outer: OuterState) -> None:
+    """Raise ConfigError if commands use an undeclared name for a part of a declared value, which a start replaces."""
+    part_ids: set[int] = set()
+    ExactValues(values, part_ids)
+    part_ids -= set(map(id, values.values()))
+    for variable, value in outer.used_values().items():
+        if id(value) in part_ids and is_mutable(value):
+            raise ConfigError(
+                f'{variable} is a part of a declared variable: add "{variable.entry}" to replicated_variables'
+            )
+
+
+def check_init_keeps(values: dict[Variable, Any], make: Callable[[], object], outer: OuterState) -> None:
+    """Raise ConfigError if creating an object changes a declared variable. A node creates objects at any time.
+
+    An object was created before, so only another value than the present one reveals the change.
+    """
+    for variable, value in values.items():
+        containers: dict[type, Any] = {dict: {"probe": 0}, list: ["probe"], set: {"probe"}}
+        probe = next((one for kind, one in containers.items() if isinstance(value, kind)), "probe")
+        before = copy(probe)
+        outer.assign(variable, probe)
+        try:
+            with suppress(Exception):  # __init__ may read the variable
+                make()
+            is_kept = outer.namespace_of(variable).get(variable.name) is probe and probe == before
+        finally:
+            outer.assign(variable, value)
+        if not is_kept:
+            raise ConfigError(
+                f"__init__ changes {variable}, which is in replicated_variables, and so would overwrite its data: set"
+                " the initial value where the variable is defined"
+            )

@@ -7,7 +7,7 @@ without the declaration read each other's snapshots.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from copy import copy
 from pickle import PickleError
@@ -15,9 +15,9 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError
+from geraft.errors import ClassEdited, ConfigError
 from geraft.objects.carried_variables import LINKS, OF_OBJECT, CarriedVariables, Rows, refill
-from geraft.objects.declaration import Key, find_declared
+from geraft.objects.declaration import Key, check_init_keeps, check_parts_have_no_names, find_declared
 from geraft.objects.exact_copy import ExactValues
 from geraft.objects.outer_state import OuterState, Variable
 from geraft.objects.shared_values import Link, find_links, holds_any
@@ -51,6 +51,9 @@ class _Shared:
     holder: the replica whose values are in the variables.
     initial: the variables before the first replica has used them.
     locks: the lock, by process id. At a fork, a thread of the parent may hold the lock of the parent.
+    names: the names through which commands reach the variables, each with its namespace.
+    bound: the objects that these names referred to when the lock was last released.
+    assigned: the name that other code has assigned, for each time that this was noticed.
     """
 
     initial: VariablesCopy
@@ -60,6 +63,9 @@ class _Shared:
         self.keys = keys
         self.locks: dict[int, Any] = {}
         self.holder: DeclaredVariables | None = None
+        self.names: list[tuple[Mapping[str, Any], str]] = []
+        self.bound: list[Any] = []
+        self.assigned: list[str] = []
 
 
 _by_class: dict[type, _Shared] = {}
@@ -81,6 +87,10 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
         self.keys = shared.keys
         self._shared = shared
         self._is_first = False
+        self._assigned_count: int | None = None  # the length of _Shared.assigned at the first use of this replica
+        self.unlisted: set[Variable] = set()
+        """The variables that have stored data, but are not declared."""
+        self.has_loaded_snapshot = False
         self._set_aside: tuple[dict[Key, Any], dict[Key, Any]] | None = None
         """The values of this replica and shallow copies of them, from when another replica last took the variables."""
         if shared.holder is None:  # so the variables still have their initial values
@@ -89,6 +99,23 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
             except Unserializable as error:
                 raise ConfigError(f"a {kind.__name__} can't be kept in snapshots: {error}") from None
             self._warn_of_other_classes(kind)
+
+    def check_program(self, make: Callable[[], object]) -> None:
+        """Raise ConfigError if the program would lose the data of a variable. The caller need not hold the lock."""
+        with self._lock:
+            if self._shared.holder is None:
+                values = {self._variable_of(*key): value for key, value in self._present_values().items()}
+                check_parts_have_no_names(values, self._outer)
+                check_init_keeps(values, make, self._outer)
+
+    def note_unlisted(self) -> None:
+        """Report the undeclared variables that the search has seen change."""
+        declared = {self._variable_of(*key) for key in self.keys}
+        for variable in sorted(set(self._outer.changed) - declared - self.unlisted):
+            self.unlisted.add(variable)
+            log.warning(
+                'commands change %s. If it is state, add "%s" to replicated_variables', variable, variable.entry
+            )
 
     def _warn_of_other_classes(self, kind: type) -> None:
         """Warn if another replicated class declares one of the variables. Its node may have stopped, as in tests."""
@@ -112,20 +139,41 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
 
     def __enter__(self) -> None:
         self._lock.acquire()
-        if self._shared.holder is not self:
-            try:
+        try:
+            self._check_names()
+            if self._shared.holder is not self:
                 self._take_variables()
-            except BaseException:
-                self._lock.release()
-                raise
+        except BaseException:
+            self._lock.release()
+            raise
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
-        self._lock.release()
+        try:
+            self._shared.bound = [namespace.get(name) for namespace, name in self._shared.names]
+        finally:
+            self._lock.release()
+
+    def _check_names(self) -> None:
+        """Raise ClassEdited if other code has replaced a variable. Only the stored state then has its data."""
+        shared = self._shared
+        for (namespace, name), value in zip(shared.names, shared.bound, strict=False):
+            if namespace.get(name) is not value:
+                shared.assigned.append(name)
+                shared.bound = []
+        if self._assigned_count is None:
+            self._assigned_count = len(shared.assigned)
+        elif self._assigned_count < len(shared.assigned):
+            raise ClassEdited(
+                f"{shared.assigned[self._assigned_count]} was assigned outside a command, although it holds a variable"
+                " in replicated_variables. The stored data is intact: restart the process. In a notebook, call"
+                " node.stop() before you run the definitions again"
+            )
 
     def _take_variables(self) -> None:
         shared = self._shared
         if shared.holder is None:
             shared.initial = self.copy(SimpleNamespace())
+            shared.names = [name for key in self.keys for name in self._outer.names_of(self._variable_of(*key))]
             self._is_first = True
         else:
             values = self._present_values()
@@ -165,6 +213,8 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
         dropped = {key: variable for key, variable in stored.items() if variable not in declared}
         missing = [variable for variable in declared if variable not in stored.values()]
         _check_none_has_moved(dropped.values(), missing)
+        self.has_loaded_snapshot = True
+        self.unlisted = set(dropped.values())
         for variable in dropped.values():
             log.warning(
                 "the snapshot has a value for %s, which is not in replicated_variables. The value is not loaded, and"

@@ -19,14 +19,21 @@ class NamesInFunction(NamedTuple):
 
 
 def find_set_up(name: str, namespace: object, functions: Mapping[FunctionType, NamesInFunction]) -> FunctionType | None:
-    """Return the only function that assigns a global variable, if it has no parameters and may run on demand."""
+    """Return the only function that assigns a global variable, if it has no parameters and runs on demand."""
     setters = [one for one, names in functions.items() if one.__globals__ is namespace and name in names.assigned]
-    if len(setters) != 1 or signature(setters[0], follow_wrapped=False).parameters or setters[0].__closure__:
+    if len(setters) != 1 or _has_parameters(setters[0]) or setters[0].__closure__:
         return None
     (setter,) = setters
-    # If neither the function nor a caller reads the variable, no code can notice that the set-up is missing.
-    callers = [names for one, names in functions.items() if one is setter or setter.__name__ in names.read]
-    return setter if any(name in names.read for names in callers) else None
+    readers = [one for one, names in functions.items() if name in names.read]
+    # After a restart, a reader that does not call the function would find None.
+    if any(one is not setter and setter.__name__ not in functions[one].read for one in readers):
+        return None
+    # A caller with parameters may decide by the object, which still records after a restart that the set-up is done.
+    return setter if setter in readers or (readers and not any(map(_has_parameters, readers))) else None
+
+
+def _has_parameters(function: FunctionType) -> bool:
+    return bool(signature(function, follow_wrapped=False).parameters)
 
 
 def repeat_set_up(setter: FunctionType, names: Collection[str], times: int) -> Iterator[dict[str, Any]]:

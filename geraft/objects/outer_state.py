@@ -23,6 +23,8 @@ from geraft.objects.shared_values import find_links
 
 CONTAINERS = (list, dict, set, deque, tuple, frozenset, bytearray)
 VALUE_MODULES = ("datetime", "decimal", "uuid", "fractions")
+INERT_MODULES = ("logging", "os", "pathlib", "re")
+"""The libraries whose objects a repeated set-up may use. Others, such as a random generator, may have hidden state."""
 NO_DATA = msgpack.packb(None)
 SMALL_BYTES = 1024
 """Maximum size of a value whose content is compared around each batch. A larger value is compared by its identity and
@@ -158,7 +160,7 @@ class OuterState:
             return
         by_setter: dict[FunctionType, list[Variable]] = {}
         for variable, was_none in changes.items():
-            setter = find_set_up(variable.name, self._variables[variable], self._names_in) if was_none else None
+            setter = self._find_set_up(variable) if was_none else None
             if setter is None:
                 self.mark_as_changed(variable)
             else:
@@ -176,6 +178,12 @@ class OuterState:
             self.mark_as_changed(*unproven)
         self._mark_dependent_set_ups()
 
+    def _find_set_up(self, variable: Variable) -> FunctionType | None:
+        methods = getattr(self._kind, "_geraft_methods", {}).values()
+        with_queries = OuterState(self._kind, [*self._functions, *(method.function for method in methods)])
+        with_queries._find_new_variables()
+        return find_set_up(variable.name, self._variables[variable], with_queries._names_in)
+
     def _is_repeatable(self, setter: FunctionType, variables: list[Variable], search: OuterState) -> bool:
         """Return whether the function gives the variables their present values again, as a new process needs it to.
 
@@ -184,11 +192,14 @@ class OuterState:
         """
         values = {one.name: self._variables[one].get(one.name) for one in variables}
         helpers = [one for one in search._names_in if one is not setter and one.__globals__ is setter.__globals__]
+        used = search.used_values().values()
         # The second run must change neither state nor the real values, and must not open a second connection.
         if (
             any(one in self.changed for one in search._variables)
             or any(values.keys() & search._names_in[helper].read for helper in helpers)
             or not self._is_only_data(values)
+            or not self._is_only_data([one for one in used if type(one).__module__.split(".")[0] not in INERT_MODULES])
+            or any("random" in names.read for names in search._names_in.values())
         ):
             return False
         # A function that reads its variable may be a counter, which only a further call reveals.
@@ -235,10 +246,24 @@ class OuterState:
 
     # Access to the variables
 
+    def used_values(self) -> dict[Variable, Any]:
+        """Return the values of all variables that the search finds."""
+        self._find_new_variables()
+        return self._values_of(list(self._variables))
+
     def find_owner(self, module: str, class_name: str) -> Any:
         """Return a class that the commands use, or for "" the dict of a module; None if the search has not found it."""
         self._find_new_variables()
         return self._owners.get(f"{'' if module == self._kind.__module__ else module}:{class_name}")
+
+    def names_of(self, variable: Variable) -> list[tuple[Mapping[str, Any], str]]:
+        """Return the name of the variable and the global name of its class, if any, each with its namespace."""
+        names = [(self.namespace_of(variable), variable.name)]
+        module, _, class_name = variable.owner.partition(":")
+        namespace = self._owners.get(f"{module}:", {})
+        if namespace.get(class_name) is self.owner_of(variable):
+            names.append((namespace, class_name))
+        return names
 
     def owner_of(self, variable: Variable) -> Any:
         return self._owners[variable.owner]

@@ -129,6 +129,11 @@ class UserCode:
         self.carried.encode_values()  # finds those that are left out
         if warning := self.describe_variables():  # the commands may also change a variable that was not found
             raise Unserializable(warning)
+        if self.declared and self.declared.unlisted:
+            raise Unserializable(
+                f"replicated_variables lacks {_names_of(sorted(self.declared.unlisted))}. Add all state to the list."
+                " To drop the stored values instead, run geraft snapshot"
+            )
         self._check_values(state, parts_max)
 
     def _check_values(self, state: Any, parts_max: int | None) -> None:

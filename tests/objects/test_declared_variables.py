@@ -16,7 +16,7 @@ from opened_nodes import OpenedNodes
 from restarts import STRUCTURES, Machine, bank_class, in_class, in_module, source_with
 
 import geraft
-from geraft.errors import CommandFailed, ConfigError, SnapshotFailed
+from geraft.errors import ClassEdited, CommandFailed, ConfigError, GeraftError, SnapshotFailed
 from geraft.objects.carried_variables import split_rows
 from geraft.objects.values import Unserializable
 from geraft.testing.cluster import wait_until
@@ -118,6 +118,53 @@ def test_rule_20_nodes_in_one_process_have_their_own_values(tmp_path: Path) -> N
         index = nodes["n1"].close.commit("last")
         for id in nodes.members:
             assert nodes[id].with_options(min_index=index).all() == ["n1", "n2", "n3", "last"]
+
+
+def test_rule_20_cell_that_runs_again_beside_its_node_loses_nothing(tmp_path: Path) -> None:
+    machine, cell = Machine(tmp_path), source_with(*ITEMS, declaring("items"))
+    notebook: dict[str, Any] = {"__name__": "notebook"}
+    exec(cell, notebook)
+    with machine.open(notebook["Bank"]) as bank:
+        bank.close("a")
+        exec(cell, notebook)
+        with pytest.raises(GeraftError, match="items was assigned outside a command"):
+            bank.all()
+    with machine.open(notebook["Bank"]) as bank:
+        assert bank.all() == ["a"]
+
+
+def test_rule_20_class_that_is_defined_again_does_not_reset_its_attribute() -> None:
+    process = Process(in_class("last = 0"), closing("Bank.last += 1"), declaring("Bank.last")).close("a")
+    process.kind.__init__.__globals__["Bank"] = bank_class(in_class("last = 0"))
+    with pytest.raises(ClassEdited, match="Bank was assigned"):
+        process.snapshot()
+
+
+@pytest.mark.parametrize("statement", ["global items; items = []", "items.clear()", "items.append(1)"])
+def test_rule_20_init_that_changes_a_declared_variable_is_refused(statement: str) -> None:
+    with pytest.raises(ConfigError, match="__init__ changes the global variable items"):
+        Process(*ITEMS, declaring("items"), ("super().__init__()", statement))
+
+
+def test_rule_20_name_for_a_part_of_a_declared_variable_must_be_declared() -> None:
+    edits = in_module("tables = {1: []}; items = tables[1]"), ITEMS[1], showing("items, tables[1]")
+    with pytest.raises(ConfigError, match='add "items"'):
+        Process(*edits, declaring("tables"))
+    both = *edits, declaring("tables", "items")
+    assert Process(*both, snapshot=Process(*both).close("a").snapshot()).close("b").bank.all() == (["a", "b"],) * 2
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_rule_20_stop_does_not_drop_a_forgotten_entry(tmp_path: Path, has_snapshot: bool) -> None:
+    machine = Machine(tmp_path)
+    with machine.run(*ITEMS) as bank:
+        bank.close("a")
+        if has_snapshot:
+            bank.node.take_snapshot()
+    with machine.run(*ITEMS, declaring("LIMIT")) as bank:
+        bank.close("b")
+    with machine.run(*ITEMS, declaring("LIMIT", "items")) as bank:
+        assert bank.all() == ["a", "b"]
 
 
 def test_second_replica_leaves_a_replaced_container_to_the_first() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from random import Random
 
 import pytest
 from batched_app import Edit, Process, closing, showing
@@ -26,6 +27,7 @@ TABLE = lazy("value = value or {'n': 0, 'tags': []}")
         (lazy("value = value or 'secret'"), "get()"),
         (lazy("value = value or list(range(5000))"), "get()"),
         (lazy("value = {'limit': LIMIT}"), "value or get()"),
+        (lazy("value = value or ROOT.name", "import pathlib\nROOT = pathlib.Path('etc')"), "get()"),
         (lazy("value = value or read()", "def read(): return [1]"), "get()"),
         (lazy("value = value or Settings()", "class Settings:\n def __init__(self): self.key = 1"), "get()"),
         (lazy("global other\n if other is None: value, other = [1], [2]", "other = None"), "get()"),
@@ -46,6 +48,10 @@ STATE = {
     "counter with one call": (lazy("value = (value or 0) + 1"), "if account == 'a': get()"),
     "counter with two calls": (lazy("value = (value or 0) + 1"), "if account == 'a': get(); get()"),
     "switch": (in_module("value = None\ndef start():\n global value\n value = 'open'"), "start()"),
+    "behind an attribute": (
+        in_module("value = None\ndef load():\n global value\n value = [1]"),
+        "self.balances and load(); self.balances = {}; value[0]",
+    ),
     "random": (lazy("value = value or os.urandom(16)", "import os"), "get()"),
     "from a parameter": (lazy("value = value or first", parameters="first='a'"), "get(account)"),
     "from state": (lazy("value = value or pool.pop()", "pool = [1, 1, 1]"), "get()"),
@@ -62,7 +68,7 @@ STATE = {
 @pytest.mark.parametrize("case", STATE)
 def test_rule_20_state_that_resembles_lazy_set_up_is_stored(case: str) -> None:
     definition, statement = STATE[case]
-    edits = definition, closing(statement), showing("value")
+    edits = definition, closing(statement), showing("globals()['value']")  # hidden from the search
     first = Process(*edits).close("a").close("b")
     assert Process(*edits, snapshot=first.snapshot()).bank.all() == first.bank.all() is not None
 
@@ -77,7 +83,19 @@ def test_rule_20_state_that_resembles_lazy_set_up_is_stored(case: str) -> None:
     ids=["changes state", "helper fills the value", "holds an object of a library"],
 )
 def test_set_up_with_effects_is_not_repeated(definition: Edit) -> None:
-    assert Process(definition, closing("get()"), showing("len(calls or value)")).close("a").bank.all() == 1
+    assert Process(definition, closing("get()"), showing("len(calls or globals()['value'])")).close("a").bank.all() == 1
+
+
+def test_rule_20_value_that_a_query_reads_without_its_set_up_is_stored() -> None:
+    edits = lazy("value = value or 'closed'"), closing("get()"), showing("value")
+    assert Process(*edits, snapshot=Process(*edits).close("a").snapshot()).bank.all() == "closed"
+
+
+def test_set_up_does_not_advance_a_random_generator_twice() -> None:
+    definition = lazy("value = value or rng.getrandbits(30)", "import random\nrng = random.Random(1)")
+    expected = Random(1)
+    expected.getrandbits(30)
+    assert Process(definition, closing("get()"), showing("rng.random()")).close("a").bank.all() == expected.random()
 
 
 def test_rule_20_lazy_global_becomes_state_after_a_restart(tmp_path: Path) -> None:

@@ -57,6 +57,7 @@ class UserClassChecks:
         self._undo = undo
         self._copier = copier
         self._budget = TimeBudget(SMALL_STATE_SHARE)
+        self._checks_list = False
         self.object_name = live.name
         self.name_guard = NameGuard(live.kind)
         self.make_adapter = live.kind._geraft_make_adapter
@@ -95,7 +96,10 @@ class UserClassChecks:
 
     def begin_batch(self) -> None:
         self._check.begin_batch()
-        if self._user_code.is_searched:
+        # A log without a snapshot may be older than the declaration, and hold data of a variable that the list lacks.
+        declared = self._user_code.declared
+        self._checks_list = bool(declared and self._check.last_index and not declared.has_loaded_snapshot)
+        if self._user_code.is_searched or self._checks_list:
             self._user_code.outer.begin_batch()
 
     def end_batch(self, index: int) -> tuple[bytes, bool]:
@@ -104,6 +108,10 @@ class UserClassChecks:
         outcomes = self._check.outcomes or {}
         if self._user_code.is_searched:
             self._user_code.outer.end_batch()
+        elif self._checks_list and self._user_code.declared:
+            with self._live.lock:
+                self._user_code.outer.end_batch()
+                self._user_code.declared.note_unlisted()
         if self._user_code.has_unreported_variables:
             with self._live.lock:
                 self._user_code.report_variables()
