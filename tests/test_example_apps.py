@@ -31,18 +31,22 @@ COMMAND_PREFIXES = {
 """The apps that take bytes, each with the text before the number of its commands."""
 
 DEPOSITS = [("deposit", "ann", cents) for cents in (5, *NO_DEPOSITS)]
+BOOKINGS = [("book", "ann", 5), ("book", "ann", "five"), ("book", "ann", 1.5)]
 CALLS: dict[str, list[tuple[Any, ...]]] = {
     "README.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
     "docs/feeds.md:Notes": [("write", "a", "text"), ("write", "a", None), ("write", [], "text"), ("remove", [])],
     "docs/objects.md:Bank": DEPOSITS,
     "docs/objects.md:Seats": [("hold", "a", 5), ("hold", "a", 5), ("hold", "b", "five"), ("hold", "b", float("nan"))],
+    "docs/objects.md:Shop": [("order", "tea"), ("order", "coffee"), ("order", None)],
     "docs/reference/geraft.md:Bank": DEPOSITS,
     "docs/snapshots.md:Accounts": [*DEPOSITS, ("deposit", "ann\nbob", 5), ("deposit", 1, 5)],
-    "docs/structures.md:Shop": [("book", "ann", 5), ("book", "ann", "five"), ("book", "ann", 1.5)],
+    "docs/structures.md:Shop": BOOKINGS,
     "docs/tutorial-script.md:Bank": DEPOSITS,
     "docs/web.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
     "docs/web.md:Notes": [("write", "a", b"text"), ("write", "a", None), ("write", [], b"text")],
     "examples/three_nodes/bank.py:Bank": DEPOSITS,
+    "plugins/geraft-django/README.md:Shop": BOOKINGS,
+    "plugins/geraft-flask/README.md:Shop": BOOKINGS,
 }
 """The replicated objects, each with a valid call and then invalid ones."""
 
@@ -63,6 +67,7 @@ def load_class(example: str) -> Any:
         if isinstance(one, ast.Import | ast.ClassDef)
         or (isinstance(one, ast.ImportFrom) and one.module != "lmdb_storage")
         or (isinstance(one, ast.FunctionDef) and not one.decorator_list)
+        or (isinstance(one, ast.Assign) and isinstance(one.value, ast.Dict) and "replicated_variables" in program)
     ]
     names: dict[str, Any] = {"__name__": "example"}
     exec(compile(tree, path, "exec"), names)

@@ -321,7 +321,7 @@ def test_settings_in_the_readme_are_valid(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_views_in_the_readme_work(cluster: Any) -> None:
-    names: dict[str, Any] = {"html": "<p>"}
+    names: dict[str, Any] = {"__name__": "views", "html": "<p>"}
     for code in EXAMPLES:
         if not code.startswith("# settings.py"):
             exec(code, names)

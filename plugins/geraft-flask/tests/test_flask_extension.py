@@ -319,7 +319,7 @@ def test_the_examples_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.Mon
     page = (Path(__file__).resolve().parent.parent / "README.md").read_text()
     try:
         for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
-            if not code.startswith("# board.py"):  # test_flask_manual.py runs it
+            if not code.startswith(("# board.py", "# state.py")):  # see test_flask_manual.py and test_first_class.py
                 exec(code, names)
         names["app"].secret_key = "for tests"
         assert names["app"].test_client().post("/visits").text == "1"
