@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from copy import copy
+from dataclasses import fields
 from types import ModuleType
 from typing import Any
 
 from geraft.errors import ConfigError
-from geraft.objects.carried_variables import OF_OBJECT
+from geraft.objects.carried_variables import OF_OBJECT, refill
 from geraft.objects.exact_copy import ExactValues
 from geraft.objects.outer_state import OuterState, Variable
 from geraft.objects.snapshots import is_mutable
 
+PROBE = "probe"
 Key = tuple[str, str]
 """The owner and the name of a variable. OF_OBJECT stands for the class from which the object gets the name."""
 
@@ -95,28 +98,66 @@ def check_parts_have_no_names(values: dict[Variable, Any], outer: OuterState) ->
     for variable, value in outer.used_values().items():
         if id(value) in part_ids and is_mutable(value):
             raise ConfigError(
-                f'{variable} is a part of a declared variable: add "{variable.entry}" to replicated_variables'
+                f'{variable} is a part of a declared variable: add "{variable.entry}" to replicated_variables.'
+                " If it is a constant, put a copy into the declared variable instead"
             )
 
 
-def check_init_keeps(values: dict[Variable, Any], make: Callable[[], object], outer: OuterState) -> None:
+def check_init_keeps(values: dict[Variable, Any], kind: Any, make: Callable[[], object], outer: OuterState) -> None:
     """Raise ConfigError if creating an object changes a declared variable. A node creates objects at any time.
 
     An object was created before, so only another value than the present one reveals the change.
     """
+    of_init = OuterState(kind, [vars(base)["__init__"] for base in kind.__mro__ if "__init__" in vars(base)])
     for variable, value in values.items():
-        containers: dict[type, Any] = {dict: {"probe": 0}, list: ["probe"], set: {"probe"}}
-        probe = next((one for kind, one in containers.items() if isinstance(value, kind)), "probe")
-        before = copy(probe)
-        outer.assign(variable, probe)
-        try:
-            with suppress(Exception):  # __init__ may read the variable
-                make()
-            is_kept = outer.namespace_of(variable).get(variable.name) is probe and probe == before
-        finally:
-            outer.assign(variable, value)
+        probe = _altered(value)
+        before = repr(probe)
+        with _keeping_variables(of_init):  # __init__ may copy the probe into a cache
+            outer.assign(variable, probe)
+            try:
+                with suppress(Exception):  # __init__ may reject the altered value
+                    make()
+                is_kept = outer.namespace_of(variable).get(variable.name) is probe and repr(probe) == before
+            finally:
+                outer.assign(variable, value)
         if not is_kept:
             raise ConfigError(
                 f"__init__ changes {variable}, which is in replicated_variables, and so would overwrite its data: set"
                 " the initial value where the variable is defined"
             )
+
+
+def _altered(value: Any) -> Any:
+    """Return a copy with the same keys, in which each single value differs, and no container is empty."""
+    if type(value) in (int, float):
+        return value + 1
+    if not is_mutable(value):
+        return PROBE
+    altered = copy(value)
+    if isinstance(altered, dict):
+        for key in list(value) or [PROBE]:
+            altered[key] = _altered(value.get(key))
+    elif isinstance(altered, set):
+        altered.add(PROBE)
+    elif isinstance(altered, list | deque):
+        altered.clear()
+        altered.extend(map(_altered, value or [None]))
+    else:
+        for field in fields(value):
+            setattr(altered, field.name, _altered(getattr(value, field.name)))
+    return altered
+
+
+@contextmanager
+def _keeping_variables(search: OuterState) -> Iterator[None]:
+    """Undo assignments to the variables of the search, and changes of their lists, dicts and sets."""
+    values = search.used_values()
+    contents = {variable: copy(value) for variable, value in values.items() if type(value) in (list, dict, set)}
+    try:
+        yield
+    finally:
+        for variable, value in values.items():
+            if search.namespace_of(variable).get(variable.name) is not value:
+                search.assign(variable, value)
+            if variable in contents and value != contents[variable]:
+                refill(value, contents[variable])

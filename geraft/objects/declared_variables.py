@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from copy import copy
 from pickle import PickleError
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from geraft.common.logs import Logger
-from geraft.errors import ClassEdited, ConfigError
+from geraft.errors import ClassEdited, ConfigError, StorageError
 from geraft.objects.carried_variables import LINKS, OF_OBJECT, CarriedVariables, Rows, refill
 from geraft.objects.declaration import Key, check_init_keeps, check_parts_have_no_names, find_declared
 from geraft.objects.exact_copy import ExactValues
@@ -25,6 +25,9 @@ from geraft.objects.snapshots import check_unshared, has_snapshot_methods, is_mu
 from geraft.objects.values import PLAIN, Unserializable
 
 log = Logger(__name__)
+
+MARKER = "declared-from-start"
+"""An empty file beside the snapshots. It records that the class had its declaration before the first command."""
 
 
 class VariablesCopy(NamedTuple):
@@ -90,7 +93,9 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
         self._assigned_count: int | None = None  # the length of _Shared.assigned at the first use of this replica
         self.unlisted: set[Variable] = set()
         """The variables that have stored data, but are not declared."""
-        self.has_loaded_snapshot = False
+        self.may_lack_entries = False
+        """Whether the node has no snapshot, and its log may be older than the declaration."""
+        self._is_on_node = False
         self._set_aside: tuple[dict[Key, Any], dict[Key, Any]] | None = None
         """The values of this replica and shallow copies of them, from when another replica last took the variables."""
         if shared.holder is None:  # so the variables still have their initial values
@@ -100,13 +105,28 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
                 raise ConfigError(f"a {kind.__name__} can't be kept in snapshots: {error}") from None
             self._warn_of_other_classes(kind)
 
-    def check_program(self, make: Callable[[], object]) -> None:
+    def check_program(self, kind: type, make: Callable[[], object]) -> None:
         """Raise ConfigError if the program would lose the data of a variable. The caller need not hold the lock."""
         with self._lock:
             if self._shared.holder is None:
                 values = {self._variable_of(*key): value for key, value in self._present_values().items()}
                 check_parts_have_no_names(values, self._outer)
-                check_init_keeps(values, make, self._outer)
+                check_init_keeps(values, kind, make, self._outer)
+
+    def on_node_start(self, snapshots_path: str, *, has_snapshot: bool, has_replay: bool) -> None:
+        """Turn on the checks that protect stored data. The caller need not hold the lock."""
+        from geraft.files import make_directory, open_file  # here, as it loads gevent
+
+        self._is_on_node = True
+        if has_snapshot:
+            return
+        marker = os.path.join(snapshots_path, MARKER)
+        if has_replay:
+            self.may_lack_entries = not os.path.exists(marker)
+            return
+        with suppress(OSError, StorageError):  # without the marker, the next start only checks more
+            make_directory(snapshots_path)
+            os.close(open_file(marker, os.O_WRONLY | os.O_CREAT))
 
     def note_unlisted(self) -> None:
         """Report the undeclared variables that the search has seen change."""
@@ -162,11 +182,11 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
                 shared.bound = []
         if self._assigned_count is None:
             self._assigned_count = len(shared.assigned)
-        elif self._assigned_count < len(shared.assigned):
+        elif self._is_on_node and self._assigned_count < len(shared.assigned):
             raise ClassEdited(
                 f"{shared.assigned[self._assigned_count]} was assigned outside a command, although it holds a variable"
-                " in replicated_variables. The stored data is intact: restart the process. In a notebook, call"
-                " node.stop() before you run the definitions again"
+                " in replicated_variables. The stored data is intact: restart the process. Call node.stop() before"
+                " you run a notebook's definitions again, or call a command of a plain object"
             )
 
     def _take_variables(self) -> None:
@@ -213,7 +233,6 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
         dropped = {key: variable for key, variable in stored.items() if variable not in declared}
         missing = [variable for variable in declared if variable not in stored.values()]
         _check_none_has_moved(dropped.values(), missing)
-        self.has_loaded_snapshot = True
         self.unlisted = set(dropped.values())
         for variable in dropped.values():
             log.warning(

@@ -76,7 +76,11 @@ class ObjectExtension(NodeExtension):
             return 0
         self._record = OutcomeRecord(node.snapshots_path, node.raft.store_id, node.raft.log_base_index)
         self._idle_snapshots = IdleSnapshots(self._checks, self._record, node)
-        return self._expect_outcomes(self._record)
+        last_index = self._expect_outcomes(self._record)
+        if declared := self._checks.declared:
+            has_snapshot = node.raft.last_applied > 0
+            declared.on_node_start(node.snapshots_path, has_snapshot=has_snapshot, has_replay=last_index > 0)
+        return last_index
 
     def _expect_outcomes(self, record: OutcomeRecord) -> int:
         """Load the recorded outcomes of the entries after the snapshot. Return the last of these entries, or 0."""

@@ -107,6 +107,8 @@ class UserCode:
         """Return the variables for a snapshot, and warn about those that are left out. They may be mere caches."""
         self._complete_search(state)
         rows = self.carried.encode(state)
+        if self.declared:
+            self.declared.unlisted.clear()  # this snapshot drops them
         if warning := self._describe_left_out():
             self._warn_of_snapshot(state, warning)
         return rows

@@ -16,7 +16,7 @@ from opened_nodes import OpenedNodes
 from restarts import STRUCTURES, Machine, bank_class, in_class, in_module, source_with
 
 import geraft
-from geraft.errors import ClassEdited, CommandFailed, ConfigError, GeraftError, SnapshotFailed
+from geraft.errors import CommandFailed, ConfigError, GeraftError, SnapshotFailed
 from geraft.objects.carried_variables import split_rows
 from geraft.objects.values import Unserializable
 from geraft.testing.cluster import wait_until
@@ -133,11 +133,43 @@ def test_rule_20_cell_that_runs_again_beside_its_node_loses_nothing(tmp_path: Pa
         assert bank.all() == ["a"]
 
 
-def test_rule_20_class_that_is_defined_again_does_not_reset_its_attribute() -> None:
-    process = Process(in_class("last = 0"), closing("Bank.last += 1"), declaring("Bank.last")).close("a")
-    process.kind.__init__.__globals__["Bank"] = bank_class(in_class("last = 0"))
-    with pytest.raises(ClassEdited, match="Bank was assigned"):
-        process.snapshot()
+def test_rule_20_class_that_is_defined_again_does_not_reset_its_attribute(tmp_path: Path) -> None:
+    kind = bank_class(in_class("last = 0"), closing("Bank.last += 1"), declaring("Bank.last"))
+    with Machine(tmp_path).open(kind) as bank:
+        bank.close("a")
+        kind.__init__.__globals__["Bank"] = bank_class(in_class("last = 0"))
+        with pytest.raises(GeraftError, match="Bank was assigned"):
+            bank.all()
+
+
+def test_a_test_may_assign_the_variables_of_a_cluster_in_memory() -> None:
+    process = Process(in_class("last = 0"), closing("Bank.last += 1"), showing("Bank.last"), declaring("Bank.last"))
+    process.kind.last = 99
+    assert process.close("a").bank.all() == 100
+
+
+@pytest.mark.parametrize("statement", ["table['rows'].clear()", "table['n'] = 0", "table['n'] += 1"])
+def test_rule_20_init_that_changes_a_part_of_a_declared_variable_is_refused(statement: str) -> None:
+    with pytest.raises(ConfigError, match="__init__ changes"):
+        Process(in_module("table = {'rows': [], 'n': 0}"), declaring("table"), ("super().__init__()", statement))
+
+
+def test_check_of_init_leaves_no_trace() -> None:
+    reading = "super().__init__()", "index.update(items)"
+    assert Process(in_module("items, index = {}, {}"), reading, showing("index"), declaring("items")).bank.all() == {}
+
+
+@pytest.mark.parametrize("was_declared", [False, True])
+def test_cache_does_not_prevent_the_snapshot_of_a_stop_for_good(tmp_path: Path, was_declared: bool) -> None:
+    machine = Machine(tmp_path)
+    with machine.run_and_crash(*ITEMS, *[declaring("LIMIT")] * was_declared) as bank:
+        bank.close("a")
+    with machine.run(*ITEMS, declaring("LIMIT")) as bank:
+        if not was_declared:
+            bank.node.take_snapshot()
+        index = bank.close.commit("b")
+        bank.wait_until_applied(index)
+    assert machine.stored()[0].snapshots[-1].index >= index
 
 
 @pytest.mark.parametrize("statement", ["global items; items = []", "items.clear()", "items.append(1)"])

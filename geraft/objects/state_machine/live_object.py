@@ -58,7 +58,7 @@ class LiveObject:
     def add_variables(self, variables: DeclaredVariables) -> None:
         """Make the declared variables a part of the state. Call this before the lock is first used."""
         variables.share_lock(self.lock)
-        variables.check_program(self.make)
+        variables.check_program(self.kind, self.make)
         self.variables = self.lock = variables
 
     def copy_variables(self) -> VariablesCopy | None:

@@ -58,6 +58,7 @@ class UserClassChecks:
         self._copier = copier
         self._budget = TimeBudget(SMALL_STATE_SHARE)
         self._checks_list = False
+        self.declared = user_code.declared
         self.object_name = live.name
         self.name_guard = NameGuard(live.kind)
         self.make_adapter = live.kind._geraft_make_adapter
@@ -98,7 +99,7 @@ class UserClassChecks:
         self._check.begin_batch()
         # A log without a snapshot may be older than the declaration, and hold data of a variable that the list lacks.
         declared = self._user_code.declared
-        self._checks_list = bool(declared and self._check.last_index and not declared.has_loaded_snapshot)
+        self._checks_list = bool(declared and self._check.last_index and declared.may_lack_entries)
         if self._user_code.is_searched or self._checks_list:
             self._user_code.outer.begin_batch()
 
