@@ -25,6 +25,8 @@ CONTAINERS = (list, dict, set, deque, tuple, frozenset, bytearray)
 VALUE_MODULES = ("datetime", "decimal", "uuid", "fractions")
 INERT_MODULES = ("logging", "os", "pathlib", "re")
 """The libraries whose objects a repeated set-up may use. Others, such as a random generator, may have hidden state."""
+VARYING_NAMES = {"random", "secrets", "time", "today", "now", "utcnow", "localdate", "localtime"}
+"""The names by which a set-up uses chance or a clock. Its result may be the same at once, but not after a restart."""
 NO_DATA = msgpack.packb(None)
 SMALL_BYTES = 1024
 """Maximum size of a value whose content is compared around each batch. A larger value is compared by its identity and
@@ -199,7 +201,7 @@ class OuterState:
             or any(values.keys() & search._names_in[helper].read for helper in helpers)
             or not self._is_only_data(values)
             or not self._is_only_data([one for one in used if type(one).__module__.split(".")[0] not in INERT_MODULES])
-            or any("random" in names.read for names in search._names_in.values())
+            or any(VARYING_NAMES & names.read for names in search._names_in.values())
         ):
             return False
         # A function that reads its variable may be a counter, which only a further call reveals.

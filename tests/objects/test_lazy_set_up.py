@@ -52,6 +52,8 @@ STATE = {
         in_module("value = None\ndef load():\n global value\n value = [1]"),
         "self.balances and load(); self.balances = {}; value[0]",
     ),
+    "date": (lazy("value = value or date.today()", "from datetime import date"), "get()"),
+    "year": (lazy("value = value or time.strftime('%Y')", "import time"), "get()"),
     "random": (lazy("value = value or os.urandom(16)", "import os"), "get()"),
     "from a parameter": (lazy("value = value or first", parameters="first='a'"), "get(account)"),
     "from state": (lazy("value = value or pool.pop()", "pool = [1, 1, 1]"), "get()"),
