@@ -102,6 +102,11 @@ def read(node: OpenedNode, request: bytes = b"", consistency: str = "stale") -> 
     return node.read(request, consistency, LIMIT_SECONDS)
 
 
+def silence(node: OpenedNode) -> None:
+    """Let the node seem frozen to the direct reads of this process."""
+    node._slot().route.direct_reads._is_alive = lambda deadline: False
+
+
 def socket_in(directory: Path) -> str:
     (path,) = directory.glob("*.sock")
     return str(path)
@@ -159,6 +164,7 @@ def test_slow_read_gets_its_direct_answer_if_the_stream_has_none_in_time(
 
     assert read(node) == DIRECT
     monkeypatch.setattr(time_limits, "client_direct_answer_seconds", 0.0)
+    silence(node)
     monkeypatch.setattr(DirectoryRoute, "ask", time_out)
     assert read(node, b"hold", "linearizable") == b"held"
 
@@ -167,6 +173,7 @@ def test_stale_read_waits_for_a_silent_node_only_once(node: OpenedNode, monkeypa
     assert read(node) == DIRECT
     monkeypatch.setattr(time_limits, "client_direct_answer_seconds", 0.05)
     monkeypatch.setattr(time_limits, "client_home_read_seconds", 0.04)
+    silence(node)
     monkeypatch.setattr(DirectoryRoute, "_ask_home", lambda *arguments: b"home again")
     monkeypatch.setattr(DirectoryRoute, "ask", lambda *arguments: b"any member")
     assert read(node, b"hold") == b"any member"

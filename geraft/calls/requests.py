@@ -188,7 +188,8 @@ class RemoteCaller:
 class Call(Waiter):
     """A call to a node, and the waiter for its answer.
 
-    deadline: the time, on the clock `monotonic`, until which the node waits for a leader and an answer.
+    deadline: the time, on the clock `monotonic`, until which the node waits for a leader and an answer. A query
+        that has started by then is still answered.
     forwarded: True if a member has forwarded the call. It is then not forwarded again.
     session: the session data, for the writes of a session and for the calls that open and close a session.
     caller: the remote client, if any.
@@ -260,7 +261,8 @@ class InlineRead(Call):
     which has served the read instead.
     """
 
-    __slots__ = ()
+    is_passed_on = False
+    """Whether the node loop has passed the read to the leader or to a reader thread, which may be running it."""
 
 
 class RemoteCall(Call):

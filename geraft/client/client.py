@@ -85,9 +85,10 @@ class Client(ClusterMethods, RightsCalls):
     that the client's access role does not allow raises AccessDenied.
 
     Retries: attempts are repeated after pauses of 20 to 250 ms. If a call is safe to repeat and gets no answer within 2
-    s, the client sends it to another node. The next attempt waits for 4 s, and so on. If the client can't reach the
-    leader for 3 s, its calls go through another member. The client always keeps the addresses in `seeds`, so that it
-    can find the cluster through them after all members have moved.
+    s, the client sends it again, to another node if necessary. The next attempt waits for 4 s, and so on. A read whose
+    query is running is not sent again as long as its node responds. If the client can't reach the leader for 3 s, its
+    calls go through another member. The client always keeps the addresses in `seeds`, so that it can find the cluster
+    through them after all members have moved.
 
     Choice of the cluster: if the addresses in `seeds` belong to several clusters, a new client uses the cluster that
     answers first. A node whose directory is still empty does not count. If the cluster is restored or recovered, the

@@ -197,7 +197,7 @@ class RemoteRoute(Route):
 
         address: the server to ask; "" to let the gateway choose.
         spreads: if True and there is no address, ask the members in turn instead of the leader.
-        until: a later deadline, which applies to a read while its large answer is arriving.
+        until: a later deadline, which applies to a read as long as its server works on it.
         may_forward: whether the server at `address` is to forward the call if it does not lead.
         """
         gateway = self.gateway
@@ -225,10 +225,10 @@ class RemoteRoute(Route):
             )
             asked = connection.address
             if tracing.tracer is None:
-                value = _exchange(connection, direct, call, until)
+                value = self._exchange(connection, direct, call, until)
             else:
                 with tracing.follow(call):
-                    value = _exchange(connection, direct, call, until)
+                    value = self._exchange(connection, direct, call, until)
         except GeraftError as error:
             if asked:
                 self._learn(asked, error)
@@ -237,6 +237,22 @@ class RemoteRoute(Route):
             raise
         gateway.view.note_reached(asked)
         return value
+
+    def _exchange(self, connection: ServerConnection, direct: bool, call: Call, until: float) -> Any:
+        """Send the call, and wait for its answer."""
+        timed_out = partial(_timed_out, call.kind, connection.address)
+        connection.submit([call], forwarded=direct)
+        if until <= call.deadline or call.kind is not CallKind.READ:
+            return call.result(call.deadline - monotonic(), timed_out)
+        if self._wait_for_read(connection, direct, call, until) and call.error is None:
+            return call.value
+        if isinstance(call.error, OutcomeUnknown):  # a follower of release 0.6.0 gives up on a forwarded read
+            raise timed_out()
+        return call.result(0.0, timed_out)
+
+    def _wait_for_read(self, connection: ServerConnection, direct: bool, call: Call, until: float) -> bool:
+        """Wait while the server works on the read, and return whether the read has ended."""
+        return connection.wait_for_read(call, until, forwarded=direct)
 
     def _learn(self, asked: str, error: GeraftError | None) -> None:
         """Update the gateway's view of a server from the result of a call. Raises NodeStopped if the client was
@@ -304,6 +320,8 @@ class RemoteRoute(Route):
         spreads: bool = False,
     ) -> Any:
         """Repeat a call that changes nothing until it is answered.
+
+        A read is not repeated while its query runs on a server that responds.
 
         address: the server to ask.
         spreads: if True and there is no address, ask the members in turn instead of the leader.
@@ -501,18 +519,6 @@ class RemoteRoute(Route):
 
     def administer(self, admin_request: AdminRequest) -> None:
         AdminSender(self.gateway, self.metadata, partial(self.cluster_info, self.timeout_seconds)).send(admin_request)
-
-
-def _exchange(connection: ServerConnection, direct: bool, call: Call, until: float) -> Any:
-    """Send the call, and wait for its answer."""
-    timed_out = partial(_timed_out, call.kind, connection.address)
-    connection.submit([call], forwarded=direct)
-    try:
-        return call.result(call.deadline - monotonic(), timed_out)
-    except ReadTimeout:
-        if call.done or not connection.wait_for_large_answer(call, until):
-            raise
-        return call.result(0.0, timed_out)
 
 
 def _timed_out(kind: CallKind, asked: str) -> GeraftError:

@@ -26,7 +26,6 @@ from geraft.threads.native import fork_generation, interpreter_is_ending, monoto
 from geraft.threads.waiters import fail
 from geraft.transport.clients.call_client import CallStream, CheckServer, GrpcCallStream
 from geraft.transport.clients.call_client_frames import (
-    RECEIVING_SECONDS,
     FramedCallStream,
     FramesUnsupported,
     OnClusterInfo,
@@ -119,13 +118,18 @@ class ServerConnection:
             except NodeStopped as closed:
                 fail([call], closed)
 
-    def wait_for_large_answer(self, call: Call, until: float) -> bool:
-        """Wait beyond the call's deadline while a large message is being transferred. Returns whether the call was
-        answered."""
-        while monotonic() < until and any(stream.is_narrow for stream in list(self._streams.values())):
-            call.deadline = min(until, monotonic() + RECEIVING_SECONDS)
-            if call.wait(call.deadline - monotonic()):
-                return True
+    def wait_for_read(self, call: Call, until: float, *, forwarded: bool) -> bool:
+        """Wait for a submitted read, and return whether it has ended.
+
+        The call's deadline is the limit for connecting, and for the server to start the query. After that the wait
+        continues until `until`, because the stream itself fails the call if the server stops responding.
+        """
+        if call.wait(call.deadline - monotonic()):
+            return True
+        stream = self._streams[forwarded]
+        if stream.is_up:
+            return call.wait(until - monotonic())
+        stream.withdraw(call)  # otherwise the server might run it in addition to the next attempt
         return False
 
     def ask_who_leads(self, timeout_seconds: float, answered: OnClusterInfo) -> bool:

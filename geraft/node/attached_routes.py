@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, Call, CallKind, Consistency, SessionWrite
@@ -18,9 +19,11 @@ from geraft.node.candidates import why_none_runs
 from geraft.storage.lease_file import LeaseFileReader
 from geraft.storage.store_lock import holder_of
 from geraft.threads.native import monotonic
-from geraft.transport.clients.direct_reads import DirectReads
+from geraft.transport.clients.direct_reads import DirectReads, wait_while_alive
 
 if TYPE_CHECKING:
+    from geraft.client.gateway import Gateway
+    from geraft.client.server_connections import ServerConnection
     from geraft.feeds.items import FeedPage, FeedRequest
     from geraft.runtime.reports.measurements import Measurements
     from geraft.runtime.reports.status import ClusterInfo, NodeStatus
@@ -76,36 +79,41 @@ class AttachedRoute(RemoteRoute):
         return index
 
     def _ask_home(
-        self, kind: CallKind, request: bytes, consistency: Consistency, min_index: int, timeout_seconds: float
+        self,
+        kind: CallKind,
+        request: bytes,
+        consistency: Consistency,
+        min_index: int,
+        timeout_seconds: float,
+        until: float = 0.0,
     ) -> Any:
         """Send a request like `ask`, but to the home node, which this process is attached to.
 
         The node's address is cached, and looked up again only after a failure.
+
+        until: a later deadline, which applies to a read as long as the node works on it.
         """
         deadline = monotonic() + timeout_seconds
         time = AttemptTime(deadline)
         may_forward = consistency not in LOCAL_CONSISTENCIES
 
         def attempt() -> Any:
-            home = self._home or self.find_home()
+            home = self._home = self._home or self.find_home()
             try:
-                answer = self.attempt(
+                return self.attempt(
                     kind,
                     request,
                     None,
                     time.next(),
                     consistency,
                     min_index,
-                    home,
-                    False,
-                    deadline,
+                    address=home,
+                    until=max(deadline, until),
                     may_forward=may_forward,
                 )
             except NothingHappened:
                 self._home = ""
                 raise
-            self._home = home
-            return answer
 
         return retry_until(deadline, attempt, self.may_retry)
 
@@ -191,7 +199,8 @@ class DirectoryRoute(AttachedRoute):
         super().__init__(client)
         self._storage = storage
         self._id = id
-        self.direct_reads = DirectReads(storage.socket_path, self.command_bytes_max)
+        self._is_home_alive = partial(_is_node_alive, self.gateway, storage)
+        self.direct_reads = DirectReads(storage.socket_path, self.command_bytes_max, self._is_home_alive)
         self._lease_file = LeaseFileReader(storage.lease_path)
 
     def find_home(self) -> str:
@@ -211,13 +220,15 @@ class DirectoryRoute(AttachedRoute):
     ) -> bytes:
         """Run a read, over this process's direct connection to its node if possible.
 
-        If that node does not answer a stale read, another member answers it.
+        If that node shows no sign of life, another member answers a stale read.
         """
         began_at = monotonic()
         direct = self.direct_reads.read(request, consistency, min_index, timeout_seconds)
         if isinstance(direct, bytes):
             return direct
         try:
+            if direct is not None and timeout_seconds and monotonic() >= began_at + timeout_seconds:
+                raise ReadTimeout(f"node {self._id} did not answer the read in time")
             return self._read_over_stream(request, consistency, min_index, began_at, timeout_seconds, wait_for_leader)
         except ReadTimeout:
             if direct is None or (answer := direct.answer()) is None:
@@ -246,23 +257,36 @@ class DirectoryRoute(AttachedRoute):
         ):
             try:
                 seconds = min(_seconds_until(deadline), home_seconds)
-                return cast(bytes, self._ask_home(CallKind.READ, request, consistency, min_index, seconds))
-            except NothingHappened:
+                return cast(bytes, self._ask_home(CallKind.READ, request, consistency, min_index, seconds, deadline))
+            except NothingHappened as error:
+                if timeout_seconds and _has_used_its_time(error, deadline):
+                    raise
                 if monotonic() >= deadline - RETRY_SECONDS_MAX:  # so short an attempt may fail for lack of time alone
                     with suppress(Unreachable):
                         seconds = _seconds_until(deadline)
                         return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds))
                     raise
         if consistency is Consistency.LEASE and home_seconds > 0 and self._lease_file.read() is not None:
-            with suppress(NothingHappened):
-                until = monotonic() + min(_seconds_until(deadline) / 2, home_seconds)
-                home = self._home or self.find_home()
-                answer = self.attempt(CallKind.READ, request, None, until, consistency, address=home, may_forward=True)
-                self._home = home
+            try:
+                start_by = monotonic() + min(_seconds_until(deadline) / 2, home_seconds)
+                home = self._home = self._home or self.find_home()
+                answer = self.attempt(
+                    CallKind.READ, request, None, start_by, consistency, address=home, until=deadline, may_forward=True
+                )
                 return cast(bytes, answer)
-            self._home = ""
+            except NothingHappened as error:
+                self._home = ""
+                if timeout_seconds and _has_used_its_time(error, deadline):
+                    raise
         seconds = _seconds_until(deadline)
         return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds, wait_for_leader))
+
+    def _wait_for_read(self, connection: ServerConnection, direct: bool, call: Call, until: float) -> bool:
+        """Leave a frozen home node after the short time of its attempt, which is sooner than the stream would."""
+        seconds = call.deadline - monotonic()
+        if seconds > time_limits.client_home_read_seconds or connection.address != self._home:
+            return connection.wait_for_read(call, until, forwarded=direct)
+        return wait_while_alive(call.wait, self._is_home_alive, seconds, until)
 
     def status(self, timeout_seconds: float) -> NodeStatus:
         """Ask until the timeout, which no attempt exceeds, as readiness pages rely on it. 0 allows a short time."""
@@ -277,6 +301,23 @@ class DirectoryRoute(AttachedRoute):
 
     def take_snapshot(self, timeout_seconds: float) -> int:
         return self.take_snapshot_at(self.find_home(), timeout_seconds)
+
+
+def _is_node_alive(gateway: Gateway, storage: DiskStorage, deadline: float) -> bool:
+    """Return whether the node of the directory responds by the deadline. A running query does not delay that."""
+    address = holder_of(storage.lock_path)[1]
+    if not address:
+        return False
+    try:
+        gateway.who_leads(address, deadline)
+    except GeraftError:
+        return False
+    return True
+
+
+def _has_used_its_time(error: GeraftError, deadline: float) -> bool:
+    """Return whether a read has waited until its deadline. Another attempt would only run its query again."""
+    return isinstance(error, ReadTimeout) and monotonic() >= deadline
 
 
 def _seconds_until(deadline: float) -> float:

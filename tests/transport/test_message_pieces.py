@@ -16,7 +16,6 @@ from transport_harness import MESSAGE_BYTES_MAX, Peer, Process, batch, wait_unti
 
 from geraft import Client
 from geraft.calls.requests import Call, CallKind
-from geraft.client import server_connections
 from geraft.common.time_limits import time_limits
 from geraft.core.messages import AppendEntries
 from geraft.pb import geraft_pb2 as pb
@@ -252,8 +251,6 @@ def test_a_slowly_arriving_large_command_keeps_its_connection(monkeypatch: pytes
 @pytest.mark.parametrize("up", [True, False])
 def test_a_large_read_longer_than_an_attempt_is_sent_once(monkeypatch: pytest.MonkeyPatch, up: bool) -> None:
     monkeypatch.setattr(time_limits, "client_attempt_seconds", 0.1)
-    for module in (server_connections, call_client_frames):
-        monkeypatch.setattr(module, "RECEIVING_SECONDS", 60.0)
     with Peer("n1") as node:
         node.answer = lambda call: bytes(10 if up else LARGE_BYTES)
         with closing(NarrowWay(node.address)) as way, Client(way.address, timeout_seconds=60) as client:

@@ -393,6 +393,7 @@ class CallHandler:
             else:
                 fail([call], NoLeader(self._why_no_leader()))
         if forward:
+            _note_passed_on(forward)
             self._transport.forward(leader_id, forward)
 
     def not_leader(self) -> NotLeader:
@@ -417,6 +418,9 @@ class CallHandler:
         """Fail waiting calls whose deadline is near, and resume parked calls if a leader is known. Called at each
         tick."""
         callers = self._callers
+        # A remote caller takes a read without an answer for a running query, and would not ask another member.
+        if late := callers.reads.take_late_remote(monotonic()):
+            fail(late, ReadTimeout("the app did not reach the index of the read in time"))
         if not (callers.parked or callers.large_writes):
             return
         # Half a heartbeat early: a caller whose own timeout ends first would have to treat a write as maybe applied.
@@ -523,6 +527,8 @@ class CallHandler:
             own = [call for call in calls if type(call) is InlineRead]
             finish(own, [None] * len(own))
             calls = [call for call in calls if type(call) is not InlineRead]
+        else:
+            _note_passed_on(calls)
         if calls:
             self._readers.read(calls)
 
@@ -556,6 +562,12 @@ class CallHandler:
             self.redirect(self._callers.reads.take(token))
             if self._driver.timings is not None:
                 self._driver.timings.reads.pop(token, None)
+
+
+def _note_passed_on(calls: list[Call]) -> None:
+    for call in calls:
+        if type(call) is InlineRead:
+            call.is_passed_on = True
 
 
 def _in_time(calls: list[Call], end: float) -> tuple[list[Call], list[Call]]:

@@ -155,6 +155,20 @@ class PendingReads:
             calls += heapq.heappop(self._confirmed)[2]
         return calls
 
+    def take_late_remote(self, now: float) -> list[Call]:
+        """Remove and return the queries of remote callers that still wait for the app after their deadline."""
+        late: list[Call] = []
+        for _, _, calls in self._confirmed:
+            kept: list[Call] = []
+            for call in calls:
+                is_late = call.deadline < now and call.kind is CallKind.READ and call.caller is not None
+                (late if is_late else kept).append(call)
+            calls[:] = kept
+        if late:
+            self._confirmed = [wait for wait in self._confirmed if wait[2]]
+            heapq.heapify(self._confirmed)
+        return late
+
     def give_up(self, before: float, error: BaseException) -> None:
         """Fail the confirmed reads whose deadlines are all earlier than `before`, because the app is stuck or slow."""
         late = [wait for wait in self._confirmed if max(call.deadline for call in wait[2]) < before]

@@ -97,7 +97,8 @@ class InlineReader:
     def read_soon(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
         """Read in the calling thread, after at most one round trip to other members and SOON_SECONDS of waiting.
 
-        Returns None if that is not possible. Raises the errors of `submit` and `read`.
+        Returns None if that is not possible. If the leader or a reader thread runs the query instead, this method waits
+        for that answer. Raises the errors of `submit` and `read`.
         """
         if (answer := self.read_now(request, consistency, min_index)) is not None:
             return answer
@@ -118,9 +119,12 @@ class InlineReader:
             min_index=min_index,
         )
         call.is_call = False  # the caller tries again, so the read is counted only if it succeeds
+        raft = self._parts.raft
+        leader_id = raft.leader_id
         self.submit(call)
-        if not call.wait(SOON_SECONDS):
-            return None
+        while not call.wait(SOON_SECONDS):
+            if not call.is_passed_on or raft.leader_id != leader_id:
+                return None
         if call.error is not None:
             raise call.error.with_traceback(None)
         if call.lease_path is not None:

@@ -16,6 +16,7 @@ from geraft.calls.requests import (
     READ_KINDS,
     SWEEP_GRACE_SECONDS,
     Call,
+    CallKind,
     Consistency,
     check_message_size,
     timeout_in_ms,
@@ -144,11 +145,6 @@ class CallStream(ABC):
         return self._error is None and self._request_bytes_max > 0
 
     @property
-    def is_narrow(self) -> bool:
-        """Whether a large message is being transferred, as far as this end can see."""
-        return False
-
-    @property
     def unanswered(self) -> int:
         """Number of queued or sent calls that have no answer yet."""
         return len(self._sent) + self._waiting.waiting_count + (self._next is not None)
@@ -174,6 +170,9 @@ class CallStream(ABC):
 
     def flush(self) -> None:  # noqa: B027  # over gRPC, a thread sends each call at once
         """Send the submitted calls now, instead of together with later ones."""
+
+    def withdraw(self, call: Call) -> None:  # noqa: B027  # the queue of a gRPC stream has no way to remove an item
+        """Remove a call that still waits for the stream to come up. The call then gets no answer."""
 
     @abstractmethod
     def close(self) -> None:
@@ -388,13 +387,16 @@ class CallStream(ABC):
                 fail(calls, error)
 
     def _sweep(self) -> None:
-        """Fail calls whose deadline passed long ago without an answer."""
+        """Fail calls whose deadline passed long ago without an answer.
+
+        Reads stay, because their deadline limits only the wait for the start of the query.
+        """
         now = monotonic()
         late = []
         with self._lock:
             self._sweep_at = now + SWEEP_SECONDS
             for number, call in list(self._sent.items()):
-                if now > call.deadline + SWEEP_GRACE_SECONDS:
+                if now > call.deadline + SWEEP_GRACE_SECONDS and call.kind is not CallKind.READ:
                     late.append(self._sent.pop(number))
         if late:
             self._forget(late)
@@ -433,14 +435,6 @@ class GrpcCallStream(CallStream):
         """A queue that receives one item when the stream is up. Until then no call counts as sent."""
         self._rpc: Any = None
         mode.spawn(self._run, name="geraft call stream")
-
-    @property
-    def is_narrow(self) -> bool:
-        """Return True whenever the stream is up: gRPC does not report whether a large message is being transferred.
-
-        Assuming such a transfer is safe, because a live server answers each call in time, at least with an error.
-        """
-        return self.is_up
 
     def close(self) -> None:
         self._end(f"the connection to {self._peer} was closed")

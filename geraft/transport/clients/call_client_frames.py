@@ -25,7 +25,7 @@ from geraft.errors import AccessDenied, GeraftError, Rejected, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import tls_error_reason
 from geraft.threads.hub import HubThread
-from geraft.threads.native import existing_hub, monotonic, native_lock
+from geraft.threads.native import existing_hub, native_lock
 from geraft.transport.clients.call_client import CallStream, ReturnUnexecuted
 from geraft.transport.clients.crowd import Crowd
 from geraft.transport.members import liveness
@@ -190,8 +190,6 @@ def _cluster_info_in(kind: int, encoded: bytes) -> pb.ClusterInfoRep:
 
 LOOK_SECONDS = 0.5
 """Interval at which the hub checks for queued calls that no thread is sending."""
-RECEIVING_SECONDS = 1.0
-"""Time after the last received bytes of a large answer during which its transfer still counts as in progress."""
 
 
 class PendingCalls:
@@ -269,7 +267,6 @@ class FramedCallStream(CallStream):
         self._crowd = Crowd(hub, lambda: self._number + len(self._calls.calls), self._send)
         self._has_thread_callers = False
         """Whether the newest call came from a native thread that waits for this call alone."""
-        self._arrived_at = -RECEIVING_SECONDS
         self._answers_cluster_info = False
         self._questions: deque[list[OnClusterInfo]] = deque()  # an empty list was answered already
         self._greenlet: Any = None
@@ -297,6 +294,10 @@ class FramedCallStream(CallStream):
     def flush(self) -> None:
         if self._request_bytes_max:
             self._send()
+
+    def withdraw(self, call: Call) -> None:
+        with self._lock, suppress(ValueError):
+            self._calls.calls.remove(call)
 
     def _send(self) -> None:
         """Send all queued calls, unless another thread is sending: that thread sends them, too."""
@@ -420,7 +421,6 @@ class FramedCallStream(CallStream):
             frames, _, encoded = exchange_hello(connection, self._peer, pb.ITEM_KIND_CALLER_HELLO_REQ, hello)
         up = wire.parse(pb.HelloRep.FromString, encoded)
         connection.takes_pieces = True
-        connection.arriving = self._note_progress
         connection.begin()
         if self._check_server is not None and up.tells_cluster:
             self._check_server(self._ask_first(frames))
@@ -468,13 +468,6 @@ class FramedCallStream(CallStream):
         if kind == pb.ITEM_KIND_FAILURE:
             raise self._failure_in(encoded)[0]
         return _cluster_info_in(kind, encoded)
-
-    def _note_progress(self, size_bytes: int) -> None:
-        self._arrived_at = monotonic()
-
-    @property
-    def is_narrow(self) -> bool:
-        return self._frames.waiting_bytes > 0 or monotonic() - self._arrived_at < RECEIVING_SECONDS
 
     def _failure_in(self, encoded: bytes) -> tuple[GeraftError, int | None]:
         failure = wire.parse(pb.Failure.FromString, encoded)

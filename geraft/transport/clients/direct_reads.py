@@ -7,15 +7,16 @@ A process has one direct connection, for one read at a time. It is only a shortc
 whenever the node does not answer over it, the caller uses its stream of calls (call_client.py), which batches reads.
 
 A node declines a read that needs another thread, more than one round trip to other members, or a wait of more than 0.1
-s. A query that exceeds its time limit runs twice, because the caller repeats it over the stream. If the
-second run does not end within the caller's timeout, the caller uses the answer of the first run.
+s. Once the query runs, the caller waits for it as long as the node shows signs of life.
 """
 
 from __future__ import annotations
 
 import os
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from struct import Struct
 
 from geraft import tracing
@@ -44,9 +45,28 @@ CHECK_SECONDS = 1.0
 """Interval at which a caller checks that the socket in the node's directory is still the one it is connected to."""
 
 
+IsAlive = Callable[[float], bool]
+"""Function that asks the node for a sign of life, and returns whether one has arrived by the given deadline."""
+
+
+def wait_while_alive(wait: Callable[[float], bool], is_alive: IsAlive, silence_seconds: float, until: float) -> bool:
+    """Wait for an answer until `until`, or until the node has been silent for silence_seconds. Return whether it came.
+
+    wait: a function that waits for at most the given seconds, and returns whether the answer is there.
+    """
+    while (now := monotonic()) < until:
+        if wait(min(silence_seconds / 4, until - now)):
+            return True
+        now = monotonic()
+        silent_at = min(now + silence_seconds * 3 / 4, until)
+        if now >= until or not is_alive(silent_at):
+            return wait(silent_at - monotonic())
+    return wait(0.0)
+
+
 class LateRead:
-    """A direct read that the node has not answered in time. Either the node is frozen, or the query is slow on every
-    node.
+    """A direct read whose node has shown no sign of life. Either the node is frozen, or the query holds the interpreter
+    lock.
 
     The caller repeats the read over its stream of calls. If the repeated read times out, the caller uses this object to
     check whether the first answer has arrived meanwhile.
@@ -74,9 +94,11 @@ class DirectReads:
     """Client side of direct reads, shared by the threads and greenlets of one process.
 
     path: the path of the socket in the node's directory.
+    is_alive: tells a slow query from a frozen node.
     """
 
-    def __init__(self, path: str, message_bytes_max: int) -> None:
+    def __init__(self, path: str, message_bytes_max: int, is_alive: IsAlive = lambda deadline: False) -> None:
+        self._is_alive = is_alive
         self._path = path
         self._message_bytes_max = message_bytes_max
         self._idle: list[_DirectConnection] = []
@@ -109,22 +131,25 @@ class DirectReads:
             self._open.add(connection)
         head = HEAD.pack(REQUEST.size + len(request), pb.ITEM_KIND_DIRECT_READ_REQ)
         encoded = head + REQUEST.pack(consistency, min_index) + request
-        deadline = now + min(timeout_seconds / 2, time_limits.client_direct_answer_seconds)
         if (tracer := tracing.tracer) is None or not tracer.on:
-            return self._ask(connection, encoded, consistency, deadline)
+            return self._ask(connection, encoded, consistency, timeout_seconds)
         with tracer.follow("read"):
-            return self._ask(connection, encoded, consistency, deadline)
+            return self._ask(connection, encoded, consistency, timeout_seconds)
 
     def _ask(
-        self, connection: _DirectConnection, encoded: bytes, consistency: Consistency, deadline: float
+        self, connection: _DirectConnection, encoded: bytes, consistency: Consistency, timeout_seconds: float
     ) -> bytes | LateRead | None:
         """Send the request and return the same results as `read`. Keeps the connection only if the whole answer has
         arrived."""
         is_complete, late = False, None
+        now = monotonic()
+        silence_seconds = min(timeout_seconds / 2, time_limits.client_direct_answer_seconds)
+        deadline = now + silence_seconds
         try:
-            frames = connection.frames if monotonic() < connection.valid_until else self._renew(connection, deadline)
+            frames = connection.frames if now < connection.valid_until else self._renew(connection, deadline)
             frames.send(encoded, deadline)
-            kind, answer = frames.receive(self._message_bytes_max, deadline)
+            frames.patience = self._is_alive, silence_seconds
+            kind, answer = frames.receive(self._message_bytes_max, now + timeout_seconds)
             failure = wire.parse(pb.Failure.FromString, answer) if kind == pb.ITEM_KIND_FAILURE else None
             is_complete = True
         except (OSError, BadMessage) as error:
@@ -150,14 +175,14 @@ class DirectReads:
         self._paused_until[consistency] = monotonic() + PAUSE_SECONDS
         return None
 
-    def _renew(self, connection: _DirectConnection, deadline: float) -> BlockingFrames:
+    def _renew(self, connection: _DirectConnection, deadline: float) -> _PatientFrames:
         """Connect, unless the connection is still good. Raises OSError and BadMessage."""
         now = monotonic()
         found = os.stat(self._path)
         file = found.st_dev, found.st_ino, found.st_ctime_ns
         if file != connection.file or now > connection.valid_until + IDLE_SECONDS / 2:
             connection.close()
-            frames = connection.frames = BlockingFrames(connect_unix(self._path), keeps_hub=True)
+            frames = connection.frames = _PatientFrames(connect_unix(self._path), keeps_hub=True)
             connection.file = file
             hello = pb.CallerHelloReq(message_bytes_max=self._message_bytes_max).SerializeToString()
             deadline = min(deadline, now + time_limits.client_direct_hello_seconds)
@@ -175,6 +200,26 @@ class DirectReads:
                 self._idle.pop().close()
 
 
+class _PatientFrames(BlockingFrames):
+    """Frames whose waits end before their deadline if the node shows no sign of life."""
+
+    patience: tuple[IsAlive, float] | None = None
+    """The arguments is_alive and silence_seconds of wait_while_alive; None until the node has answered the hello."""
+
+    def _wait(self, event: int, deadline: float, timed_out: type[OSError] = OSError) -> None:
+        if self.patience is None:
+            super()._wait(event, deadline, timed_out)
+        elif not wait_while_alive(partial(self._is_ready, event), *self.patience, deadline):
+            super()._wait(event, monotonic(), timed_out)
+
+    def _is_ready(self, event: int, seconds: float) -> bool:
+        try:
+            super()._wait(event, monotonic() + seconds, NoFrame)
+        except NoFrame:
+            return False
+        return True
+
+
 class _DirectConnection:
     """A caller's connection for direct reads.
 
@@ -182,7 +227,7 @@ class _DirectConnection:
     valid_until: the time at which the connection and the socket file must be checked again.
     """
 
-    frames: BlockingFrames
+    frames: _PatientFrames
 
     def __init__(self) -> None:
         self.file: tuple[int, int, int] | None = None
