@@ -116,7 +116,9 @@ class TimeLimits:
     connection_ping_seconds: float = 1.0
     """Time limit for the answer to a ping of gRPC, and for gRPC to connect."""
     connection_lookup_seconds: float = 30.0
-    """Time limit for resolving a host name, for a call of gRPC without a timeout."""
+    """Time limit for resolving a host name without a known address, unless the caller has a timeout."""
+    connection_fresh_lookup_seconds: float = 0.05
+    """Time by which a lookup may be slower than the last one before new connections use the last known addresses."""
     connection_handshake_seconds: float = 3.0
     """Time limit for a TLS handshake. It needs CPU time at both ends, which may be scarce on a busy machine."""
     connection_first_bytes_seconds: float = 5.0

@@ -35,6 +35,8 @@ class ResolvedAddress(NamedTuple):
 
     It is empty if the connection succeeded, or if it was refused, which only means that no node runs yet.
     """
+    is_name_server_down: bool = False
+    """Whether the lookup failed because no name server answered it, and not because the name is unknown."""
 
 
 def probe(members: Mapping[str, str]) -> dict[str, ResolvedAddress]:
@@ -70,7 +72,8 @@ def _resolve(address: str) -> ResolvedAddress:
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
-        return ResolvedAddress(port, frozenset(), error.strerror or str(error), time.perf_counter() - began)
+        failed = ResolvedAddress(port, frozenset(), error.strerror or str(error), time.perf_counter() - began)
+        return failed._replace(is_name_server_down=error.errno == socket.EAI_AGAIN)
     ips = frozenset(str(place[0]) for *_, place in found)
     return ResolvedAddress(port, ips, "", time.perf_counter() - began)
 
@@ -90,7 +93,9 @@ def check(
             yield Finding(
                 id,
                 f"the name in {members[id]} can't be resolved: {found.error}",
-                "add it to the DNS, or to /etc/hosts of every member",
+                "repair the name servers in /etc/resolv.conf, and restart no node until they work"
+                if found.is_name_server_down
+                else "add it to the DNS, or to /etc/hosts of every member",
             )
         elif found.seconds > SLOW_SECONDS:
             yield Finding(

@@ -32,6 +32,8 @@ from geraft.transport.members.read_questions import OnReadIndex
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.name_keeper import NameKeeper
+from geraft.transport.protocol.resolver import lookup_failure
 from geraft.transport.services import Services, SnapshotSink
 from geraft.transport.serving import port
 from geraft.transport.serving.authorization import authorizer_for
@@ -89,6 +91,7 @@ class Transport:
         self._hub = hub
         self._mode = mode_for(hub)
         self._dialer = Dialer.of(config, dial, tls)
+        self._names = NameKeeper(logs_unknown=True)
         self.find: Callable[[Mapping[str, str]], Mapping[str, str]] = lambda peers: peers
         """Function that takes the peers' addresses from the log, by member id, and returns their current addresses.
         The two differ for peers that have moved."""
@@ -206,6 +209,7 @@ class Transport:
                         self._services, self._mode, self._config, peer, address, self._dialer, self._connect
                     )
             self._links = links
+            self._names.keep(map(self._dialer.reached_at, peers.values()))
         for link in gone:
             if link.up:
                 self._services.peer_disconnected(link.peer, "its address changed, or it left the cluster")
@@ -296,6 +300,10 @@ class Transport:
         link = self._links.get(peer)
         return link is None or link.keep_connected()
 
+    def is_unresolved(self, peer: str) -> bool:
+        """Return whether the lookups of the peer's host name fail at present. Safe in any thread; never blocks."""
+        return bool(lookup_failure(self._reached_at(peer)))
+
     def request_feature_level(self, member: str) -> None:
         """Ask a member which feature level it supports. Safe in any thread; never blocks."""
         link = self._links.get(member)
@@ -358,6 +366,7 @@ class Transport:
         """Close everything. Returns within about timeout_seconds."""
         with self._lock:
             self._stopped = True
+            self._names.close()
             links, self._links = self._links, {}
         steps: list[Callable[[], object]] = [
             lambda: self.health.set_running(False),

@@ -254,6 +254,9 @@ class Node:
 
     # Transport of the loop and of quiescence
 
+    def is_unresolved(self, peer: str) -> bool:
+        return False
+
     def keep_connected(self, peer: str) -> bool:
         return True
 

@@ -17,12 +17,13 @@ from geraft.security.tls import Tls
 from geraft.service import run_in_grpc
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import free_addresses
-from geraft.transport.protocol import resolver
+from geraft.transport.protocol import dialer, resolver
 from geraft.transport.protocol.dialer import Dialer, LazyChannel
 from geraft.transport.protocol.unary_call import UnaryCall, error_for_caller
 from geraft.transport.serving import port
 
 NAME = "pi1.localhost:7001"
+ask_system = resolver._ask_system
 
 
 class NameService:
@@ -33,20 +34,23 @@ class NameService:
         self.lookups = 0
         self.answers = True
 
-    def resolve(self, address: str) -> list[Any]:
+    def resolve(self, address: str, flags: int = 0) -> list[Any]:
+        if address != NAME:
+            return ask_system(address, flags)
         places = self.places
         self.lookups += 1
         wait_until(lambda: self.answers)
         if not places:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [(place,) for place in places]
+        return places
 
 
 @pytest.fixture
 def names(monkeypatch: pytest.MonkeyPatch) -> NameService:
     service = NameService()
-    monkeypatch.setattr(resolver, "_resolve_beside", service.resolve)
-    monkeypatch.setattr(resolver, "REFRESH_SECONDS", 0.0)
+    monkeypatch.setattr(resolver, "_ask_system", service.resolve)
+    resolver._table.pop(NAME, None)
+    monkeypatch.setattr(dialer, "REFRESH_SECONDS", 0.0)
     return service
 
 
@@ -119,11 +123,24 @@ def test_hanging_lookup_blocks_no_sender_and_ends_calls_at_their_timeout(names: 
         assert outcome(patient) == "answered"
 
 
+@pytest.mark.parametrize("answers", [True, False])
+@pytest.mark.real_limits(connection_fresh_lookup_seconds=0.01)
+def test_new_channel_uses_the_known_address_in_an_outage(names: NameService, answers: bool) -> None:
+    """Each fetch of a snapshot has a new channel."""
+    with Peer("n1") as node:
+        names.places = [split_address(node.address)]
+        node.hub.call(dialer.connect, NAME, 60).close()
+        names.places, names.answers = [], answers
+        with opened() as channel:
+            assert outcome(send(channel)) == "answered"
+        names.answers = True
+
+
 def test_first_call_after_an_idle_time_uses_the_new_address(
     names: NameService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resolver, "IDLE_SECONDS", -1.0)
     with opened() as channel:
+        monkeypatch.setattr(dialer, "IDLE_SECONDS", -1.0)
         for _ in range(2):
             with Peer("n1") as node:
                 names.places = [split_address(node.address)]

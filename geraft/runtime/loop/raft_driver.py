@@ -115,6 +115,10 @@ class PeerTransport(Protocol):
         """Open a connection to the peer if there is none. Returns whether calls can reach the peer now."""
         return True
 
+    def is_unresolved(self, peer: str) -> bool:
+        """Return whether the lookups of the peer's host name fail at present."""
+        return False
+
     def can_ask_read_index(self, leader_id: str) -> bool:
         """Whether ask_read_index can reach the leader now. Any thread."""
         return False

@@ -46,6 +46,6 @@ def wait_for_loopback_error(listen: str, members: Callable[[], Iterable[str]]) -
 
 def _ips_of(address: str) -> list[str]:
     try:
-        return [place[0] for *_, place in resolve(address)]
+        return [place[0] for place in resolve(address)]
     except (OSError, ConfigError):
         return []

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from dataclasses import fields
 from functools import partial
-from socket import create_connection
 from typing import Any
 
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call, CallKind, SessionWrite, TransferRequest
 from geraft.config import Config, is_same_on_all, is_tunable
 from geraft.errors import ConfigError, MembershipRefused, OutcomeUnknown, Refused, Rejected
-from geraft.names import printable, split_address
+from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import encoding as records
 from geraft.rights import changed, encode_rules
@@ -25,6 +25,7 @@ from geraft.transport.clients.audit_log import (
     describe_tuning,
 )
 from geraft.transport.protocol import wire
+from geraft.transport.protocol.resolver import family_of, resolve, with_lookup_failure
 from geraft.transport.protocol.rpcs import Context, limited_by_deadline
 from geraft.transport.services import Services
 from geraft.transport.serving.authorization import Authorizer
@@ -117,11 +118,8 @@ class AdminRpcs:
         for member in (*configuration.voters, *configuration.learners):
             if member.id != self._services.node_id:
                 left_seconds = max(deadline - monotonic(), 0.1)
-                try:
-                    host, port = split_address(member.address)
-                    create_connection((host, port), min(CONNECT_SECONDS, left_seconds)).close()
-                except (OSError, ConfigError) as error:
-                    silent[member.id] = str(getattr(error, "strerror", "") or error)
+                if reason := _why_unreachable(member.address, min(CONNECT_SECONDS, left_seconds)):
+                    silent[member.id] = reason
         return pb.ReachRep(silent=silent).SerializeToString()
 
     def _get_config(self, encoded: bytes, context: Context) -> bytes:
@@ -165,6 +163,24 @@ class AdminRpcs:
         self._services.submit(call)
         call.result(timeout_seconds, lambda: OutcomeUnknown("the rule was not stored in time; it may still be"))
         return pb.SetAccessRep().SerializeToString()
+
+
+def _why_unreachable(address: str, timeout_seconds: float) -> str:
+    """Connect to the address, and return the reason for a failure; "" if the connection succeeds."""
+    try:
+        places = resolve(address, timeout_seconds)
+    except (OSError, ConfigError) as error:
+        return str(error)
+    reason = ""
+    for place in places:
+        try:
+            with socket.socket(family_of(place)) as sock:
+                sock.settimeout(timeout_seconds)
+                sock.connect(place)
+            return ""
+        except OSError as error:
+            reason = error.strerror or str(error)
+    return with_lookup_failure(reason, address)
 
 
 def settings(config: Config) -> list[pb.Setting]:

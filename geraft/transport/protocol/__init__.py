@@ -5,7 +5,8 @@ frames           messages in frames on a socket
 blocking_frames  frames for a thread that reads its socket itself
 tls_socket       a socket with TLS
 dialer           outgoing connections
-resolver         resolves host names, for frames and for gRPC
+resolver         the last known addresses of host names, for frames and for gRPC
+name_keeper      resolves the names of all members in advance
 unary_call       a unary gRPC call that does not block
 failures         errors over the wire
 groups           names of groups in RPCs

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 import ssl
+from _socket import SO_ERROR, SOL_SOCKET
 from _socket import socket as native_socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn
 from urllib.parse import quote
@@ -21,15 +23,24 @@ from geraft.common.forks import keep_after_fork
 from geraft.common.time_limits import time_limits
 from geraft.config import Config
 from geraft.errors import AccessDenied
-from geraft.names import has_host_name, split_address
+from geraft.names import has_host_name
 from geraft.security.tls import Tls, TlsCredentials
 from geraft.threads.hub import HubThread, load_grpc
-from geraft.threads.native import interpreter_is_ending, native_lock
-from geraft.transport.protocol.failures import error_from_secret
+from geraft.threads.native import interpreter_is_ending, monotonic, native_lock
+from geraft.transport.protocol.failures import as_rpc_error, error_from_secret
 from geraft.transport.protocol.frames import shut
 from geraft.transport.protocol.grpc_mode import submit_beside
 from geraft.transport.protocol.lazy_grpc import grpc
-from geraft.transport.protocol.resolver import IDLE_SECONDS, NameLookup, resolve
+from geraft.transport.protocol.resolver import (
+    HostName,
+    NameNotResolved,
+    Place,
+    family_of,
+    grpc_target,
+    host_name,
+    resolve,
+    with_lookup_failure,
+)
 from geraft.transport.protocol.tls_socket import TlsSocket
 from geraft.transport.serving.unix_socket import connect_unix, reachable
 
@@ -41,6 +52,14 @@ Without a limit, hundreds of handshakes would share the CPU until all of them ti
 """
 TURN_SECONDS = 10.0
 """Longest wait for one of the HANDSHAKES_MAX handshake slots."""
+IDLE_SECONDS = 10.0
+"""Time without calls after which gRPC closes a connection. The next call opens a new one."""
+REFRESH_SECONDS = 1.0
+"""Interval between the lookups of a host name while a gRPC channel to it is in use."""
+MOVE_CHECK_SECONDS = 0.02
+"""Interval at which a connection that is being opened compares its address with those of the host name."""
+UNCONFIRMED_SECONDS = 0.25
+"""Interval at which a connection checks its host name again while no lookup has confirmed the address."""
 
 _turns: WeakValueDictionary[tuple[HubThread, str, str], BoundedSemaphore] = WeakValueDictionary()
 
@@ -59,20 +78,81 @@ def _dial(address: str, options: Sequence[tuple[str, Any]], credentials: TlsCred
 
 def connect(address: str, timeout_seconds: float) -> native_socket:
     """Open a TCP connection for frames. Call this in a greenlet of a hub. Raises OSError."""
-    host, _ = split_address(address)
-    failed = nowhere = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
-    for family, kind, protocol, _, where in resolve(address):
-        dialled = gevent.socket.socket(family, kind, protocol)
-        dialled.settimeout(timeout_seconds)
+    if not has_host_name(address):
+        return _connect_to_any(resolve(address), timeout_seconds)
+    name = host_name(address)
+    try:
+        places = name.resolve(timeout_seconds)
         try:
-            dialled.connect(where)
-            return native_socket(fileno=dialled.detach())
+            return _connect_to_any(places, timeout_seconds, name)
+        except _NameMoved:
+            return _connect_to_any(name.places, timeout_seconds)
+    except OSError as error:  # also the caller's time limit, whose message would blame the server
+        if not name.places:
+            raise name.unresolved_error() from None
+        if name.failure:
+            raise OSError(error.errno, with_lookup_failure(error.strerror or str(error), address)) from None
+        raise
+
+
+class _NameMoved(Exception):
+    """A lookup has replaced the address to which a connection was being opened."""
+
+
+def _connect_to_any(places: list[Place], timeout_seconds: float, name: HostName | None = None) -> native_socket:
+    """Try the addresses in order. Raises OSError, and _NameMoved if a name is given."""
+    errors: list[OSError] = []
+    for place in places:
+        try:
+            with closing(native_socket(family_of(place))) as dialled:
+                dialled.setblocking(False)
+                _connect_socket(dialled, place, timeout_seconds, name)
+                return native_socket(fileno=dialled.detach())
         except OSError as error:
-            if failed is nowhere or isinstance(failed, ConnectionRefusedError):
-                failed = error  # an unreachable address is the more useful error
-        finally:
-            dialled.close()
-    raise failed
+            errors.append(error)
+    # An unreachable address is the more useful error.
+    raise next((error for error in errors if not isinstance(error, ConnectionRefusedError)), errors[-1])
+
+
+def _connect_socket(sock: native_socket, place: Place, timeout_seconds: float, name: HostName | None) -> None:
+    """Connect a non-blocking socket. An outdated address may never answer, so watch the name meanwhile."""
+    deadline = monotonic() + timeout_seconds
+    code = sock.connect_ex(place)
+    while code == errno.EINPROGRESS:
+        seconds = max(deadline - monotonic(), 0.0)
+        if _becomes_writable(sock, seconds if name is None else min(seconds, MOVE_CHECK_SECONDS)):
+            code = sock.getsockopt(SOL_SOCKET, SO_ERROR)
+        elif name is not None and place not in name.places:
+            raise _NameMoved
+        elif monotonic() >= deadline:
+            raise TimeoutError("timed out")
+        elif name is not None and name.failure:
+            name.refresh(UNCONFIRMED_SECONDS)
+    if code:
+        raise OSError(code, os.strerror(code))
+
+
+def _becomes_writable(sock: native_socket, seconds: float) -> bool:
+    is_writable = False
+    with gevent.Timeout(seconds, False):
+        gevent.socket.wait_write(sock.fileno())
+        is_writable = True
+    return is_writable
+
+
+def _shut_if_moved(sock: native_socket, name: HostName, dialled_at: float) -> None:
+    """Wait until a lookup confirms the address of a new connection, and end the connection if the name has moved.
+
+    Another server may have the old address now, and a client would stay connected to it. Runs as a greenlet of the
+    connection's hub.
+    """
+    with suppress(OSError):  # the connection has ended
+        while sock.getpeername() in name.places:
+            if name.is_current or name.resolved_at >= dialled_at:
+                return
+            gevent.sleep(UNCONFIRMED_SECONDS)
+        if name.changed_at >= dialled_at and not name.is_rotating:
+            shut(sock)
 
 
 def is_refused(address: str, timeout_seconds: float) -> bool:
@@ -282,10 +362,19 @@ class Dialer:
         if beside is not None and (path := beside(address)):
             with suppress(OSError):  # the node has just ended, or has no such socket
                 local = connect_unix(path)
+        dialled_at = monotonic()
         sock = local or connect(address, timeout_seconds)
-        if self._tls is None or (local and not shows_identity):
-            return sock
-        encrypted = TlsSocket(sock, self._tls.credentials, dialled=True)
+        if self._tls is not None and (shows_identity or not local):
+            sock = self._encrypt(hub, sock, self._tls.credentials, address, id)
+        if not local and has_host_name(address):
+            gevent.spawn(_shut_if_moved, sock, host_name(address), dialled_at)
+        return sock
+
+    def _encrypt(
+        self, hub: HubThread, sock: native_socket, credentials: TlsCredentials, address: str, id: str
+    ) -> TlsSocket:
+        """Make the TLS handshake, and check the server's identity."""
+        encrypted = TlsSocket(sock, credentials, dialled=True)
         try:
             with gevent.Timeout(
                 time_limits.connection_handshake_seconds, TimeoutError("the TLS handshake took too long")
@@ -465,22 +554,22 @@ class NamedChannel(LazyChannel):
         self, address: str, options: Sequence[tuple[str, Any]], channel_to: Callable[[str], LazyChannel]
     ) -> None:
         super().__init__(address, options)
-        self._lookup = NameLookup(address)
+        self._name = host_name(address)
+        self._used_at = -math.inf
         self._channel_to = channel_to
-        self._by_target: dict[str, LazyChannel] = {}  # in the order of their last use
+        self._by_target: dict[frozenset[Place], LazyChannel] = {}  # in the order of their last use
 
     @property
     def needs_lookup(self) -> bool:
-        return not self._closed and self._lookup.is_needed
+        return not self._closed and monotonic() - self._used_at > IDLE_SECONDS
 
     def get(self, timeout_seconds: float | None = None) -> grpc.Channel:
         self._check_open()
         load_grpc()  # the error of a lookup is one of gRPC's
-        if timeout_seconds is None:
-            timeout_seconds = time_limits.connection_lookup_seconds
-        target = self._lookup.target(timeout_seconds)
+        places = self._places(timeout_seconds)
+        target = frozenset(places)  # name servers rotate the order
         channels = self._by_target
-        made = channels.get(target) or self._channel_to(target)
+        made = channels.get(target) or self._channel_to(grpc_target(places))
         with self._lock:
             self._check_open()
             chosen = channels[target] = channels.pop(target, made)
@@ -488,6 +577,17 @@ class NamedChannel(LazyChannel):
         if oldest is not None:
             oldest.close()
         return chosen.get()
+
+    def _places(self, timeout_seconds: float | None) -> list[Place]:
+        if self.needs_lookup:  # the call opens a new connection
+            try:
+                resolve(self.address, timeout_seconds)
+            except NameNotResolved as error:
+                raise as_rpc_error(error) from None
+        else:
+            self._name.refresh(REFRESH_SECONDS)
+        self._used_at = monotonic()
+        return self._name.places
 
     def _check_open(self) -> None:
         if self._closed:

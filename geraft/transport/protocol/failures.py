@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -12,6 +13,7 @@ from geraft.errors import GeraftError, NotLeader, OutcomeUnknown, UnknownGroup, 
 from geraft.names import is_address, printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.resolver import NameNotResolved, with_lookup_failure
 from geraft.transport.protocol.wire import BadMessage
 
 FAILURE_KEY = "geraft-failure-bin"
@@ -175,7 +177,8 @@ def error_from_rpc(error: Any, address: str, *, sent: bool = False, has_secret: 
         return errors.AccessDenied(printable(f"{address}: {rejected[1]}"))
     if has_secret and never_connected(error) and (denied := error_from_secret(str(error.details()), address)):
         return denied
-    message = f"{address}: {reason_of(error)}"
+    reason = with_lookup_failure(reason_of(error), address) if never_connected(error) else reason_of(error)
+    message = f"{address}: {reason}"
     if sent:
         return OutcomeUnknown(message)
     unreachable = Unreachable(message)
@@ -251,3 +254,27 @@ def _reason_of(error: Any) -> str:
     if code is grpc.StatusCode.CANCELLED:
         return "the connection was closed"
     return f"{code.name}: {details}"
+
+
+def as_rpc_error(error: NameNotResolved) -> Exception:
+    """Return the error as a grpc.RpcError. Call this only where gRPC may be used."""
+    return _unresolved_error_class()(f"{NEVER_CONNECTED}: {error}")
+
+
+@cache
+def _unresolved_error_class() -> type[Exception]:
+    """Define the class at its first use, because its base class loads gRPC."""
+
+    class UnresolvedRpc(grpc.RpcError):
+        """Has the form of gRPC's error for a call that got no connection."""
+
+        def code(self) -> grpc.StatusCode:
+            return grpc.StatusCode.UNAVAILABLE
+
+        def details(self) -> str:
+            return str(self)
+
+        def trailing_metadata(self) -> tuple[()]:
+            return ()
+
+    return UnresolvedRpc

@@ -1,4 +1,12 @@
-"""Resolves host names, for connections in frames and for gRPC channels alike.
+"""The last known addresses of host names: one table for each process, used by frames and by gRPC alike.
+
+Only a successful lookup changes the addresses of a name, so an outage of the name server stops no connection. A new
+connection starts a lookup, because the name may have moved. If the name has known addresses, the connection waits only
+as long as the last lookup took, plus `connection_fresh_lookup_seconds`. It does not wait at all once a lookup has
+failed or is overdue.
+
+A lookup can't be cancelled. Each one therefore has a native thread of its own, which belongs to no pool and is never
+joined.
 
 gRPC gets only IP addresses. Its own resolver reads /etc/hosts and queries name servers, but ignores the system's other
 sources, such as mDNS. GRPC_DNS_RESOLVER is no remedy: gRPC reads it once, and applies it to the whole process.
@@ -6,47 +14,256 @@ sources, such as mDNS. GRPC_DNS_RESOLVER is no remedy: gRPC reads it once, and a
 
 from __future__ import annotations
 
+import encodings.idna  # noqa: F401  # otherwise the thread of a lookup imports it, possibly during a fork
 import math
+import os
 import socket
-from functools import cache
+from collections import deque
+from contextlib import suppress
+from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
-import gevent.socket
 from gevent import monkey
 
+from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
-from geraft.names import split_address
-from geraft.threads.native import interpreter_is_ending, monotonic, native_lock
+from geraft.names import has_host_name, split_address
+from geraft.threads.native import monotonic, native_rlock, start_native_thread
 from geraft.threads.waiters import Waiter, finish
-from geraft.transport.protocol.failures import NEVER_CONNECTED
-from geraft.transport.protocol.grpc_mode import spawn_beside
-from geraft.transport.protocol.lazy_grpc import grpc
 
-REFRESH_SECONDS = 1.0
-"""Age of a name's addresses at which a further use starts a lookup in the background."""
-IDLE_SECONDS = 10.0
-"""Time without calls after which gRPC closes a connection. The next call waits for a lookup, and opens a new one."""
+Place = tuple[Any, ...]
+"""A socket address: IP address and port, and for IPv6 also flow and scope."""
 
-_native_getaddrinfo = monkey.get_original("socket", "getaddrinfo")
+NAMES_MAX = 1024
+"""Number of the newest names that stay in the table although no node, client or channel refers to them."""
+SILENT_SECONDS = 1.0
+"""Time after which an unanswered lookup counts as failed. Another one may then start, as the query may be lost."""
+USUAL_SECONDS_MAX = 0.3
+"""Longest duration of a lookup that counts as the normal speed of the name server."""
+LOOKUPS_MAX = 4
+"""Maximum number of concurrent lookups of one name."""
+ROTATION_SECONDS = 15.0
+"""A name that changes twice within this time is taken to rotate among addresses that are all valid."""
+FORK_SECONDS = 0.05
+"""Age up to which a fork waits for a lookup. An older lookup waits for the network, and holds no lock meanwhile."""
 
-
-def resolve(address: str) -> list[Any]:
-    """Return the results of getaddrinfo for "host:port". Call this in a greenlet of a hub. Raises OSError."""
-    host, port = split_address(address)
-    try:
-        return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
-    except socket.gaierror:  # a name, which needs a DNS query; only gevent's resolver leaves the hub running
-        return list(gevent.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-
-
-def _resolve_beside(address: str) -> list[Any]:
-    """Like `resolve`, for a function that spawn_beside runs."""
-    if monkey.is_module_patched("threading") and not interpreter_is_ending():  # gevent's resolver starts threads
-        return resolve(address)
-    return list(_native_getaddrinfo(*split_address(address), type=socket.SOCK_STREAM))
+_NO_ANSWER = "no answer in time"
+_sleep = monkey.get_original("time", "sleep")
 
 
-def grpc_target(places: list[Any]) -> str:
+class NameNotResolved(OSError):
+    """A host name has no known address."""
+
+
+def _ask_system(address: str, flags: int = 0) -> list[Place]:
+    getaddrinfo = monkey.get_original("socket", "getaddrinfo")
+    return [place for *_, place in getaddrinfo(*split_address(address), type=socket.SOCK_STREAM, flags=flags)]
+
+
+class HostName:
+    """The table's entry for one "host:port". Safe in any thread and greenlet."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self.host, _ = split_address(address)
+        self.places: list[Place] = []
+        """The result of the newest successful lookup."""
+        self.resolved_at = -math.inf
+        """The time at which that lookup began."""
+        self.lookup_seconds = 0.0
+        """The time that it took."""
+        self.changed_at = -math.inf
+        """The time at which a lookup last replaced the addresses with others."""
+        self.is_rotating = False
+        """Whether that change came within ROTATION_SECONDS of the change before it."""
+        self._error = ""
+        self.drop_lookups()
+
+    def drop_lookups(self) -> None:
+        """Reset the state of running lookups, whose threads do not exist in a forked child."""
+        self._asked_at = -math.inf
+        self._running: list[float] = []  # the times at which they began
+        self._waiters: set[Waiter] = set()
+
+    @property
+    def unanswered_seconds(self) -> float | None:
+        """Age of the oldest lookup that may still change the addresses; None if there is none."""
+        newer = [began_at for began_at in tuple(self._running) if began_at > self.resolved_at]
+        return monotonic() - newer[0] if newer else None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the newest lookup has succeeded."""
+        return self.resolved_at >= self._asked_at
+
+    @property
+    def failure(self) -> str:
+        """A message if lookups fail or get no answer at present; otherwise ""."""
+        is_silent = (self.unanswered_seconds or 0.0) >= SILENT_SECONDS
+        return self._message() if self._error or is_silent else ""
+
+    def _message(self) -> str:
+        return f"the name {self.host} can't be resolved ({self._error or _NO_ANSWER})"
+
+    def refresh(self, age_seconds: float = 0.0, *, may_block: bool = False) -> None:
+        """Start a lookup in the background, unless one has begun within age_seconds or may be answered soon.
+
+        may_block: whether the caller makes the lookup itself if no thread can be started.
+        """
+        now = monotonic()
+        if now - self._asked_at < age_seconds:
+            return
+        try:
+            with _lock:
+                running = self._running
+                if len(running) >= LOOKUPS_MAX or (running and now - running[-1] < SILENT_SECONDS):
+                    return
+                self._asked_at = now
+                running.append(now)
+            start_native_thread(partial(self._look_up, now), name="geraft lookup")
+        except NodeStopped:  # no thread can be started
+            if may_block:
+                self._look_up(now)
+            else:
+                self._end_lookup(now)
+        except BaseException:  # raised by a signal handler
+            self._end_lookup(now)
+            raise
+
+    def resolve(self, timeout_seconds: float) -> list[Place]:
+        """Start a lookup, and return the addresses for a new connection. Raises NameNotResolved.
+
+        Blocks the calling thread or greenlet for at most timeout_seconds; see the module's description.
+        """
+        self.refresh(may_block=not self.places)
+        waiter = Waiter()
+        try:
+            with _lock:
+                seconds = min(timeout_seconds, self._patience_seconds())
+                self._waiters.add(waiter)
+            if seconds > 0:
+                waiter.wait(seconds)
+        finally:
+            with _lock:
+                self._waiters.discard(waiter)
+        if not self.places:
+            raise self.unresolved_error()
+        return self.places
+
+    def unresolved_error(self) -> NameNotResolved:
+        """Return the error for a caller that stops waiting for the first addresses."""
+        return NameNotResolved(self._message())
+
+    def _patience_seconds(self) -> float:
+        unanswered_seconds = self.unanswered_seconds
+        if unanswered_seconds is None:
+            return 0.0
+        if not self.places:
+            return math.inf
+        if self._error:
+            return 0.0
+        usual_seconds = self.lookup_seconds if self.lookup_seconds <= USUAL_SECONDS_MAX else 0.0
+        return usual_seconds + time_limits.connection_fresh_lookup_seconds - unanswered_seconds
+
+    def _look_up(self, began_at: float) -> None:
+        places: list[Place] = []
+        error = "it has no address"
+        try:
+            places = _ask_system(self._address)
+        except OSError as failed:
+            error = failed.strerror or str(failed) or error
+        except UnicodeError:
+            error = "it is not a valid host name"
+        finally:
+            with _lock:
+                if began_at >= self.resolved_at:  # otherwise a newer lookup has overtaken this one
+                    self._error = "" if places else error
+                    if places:
+                        self._store(places, began_at)
+                self._end_lookup(began_at)
+
+    def _store(self, places: list[Place], began_at: float) -> None:
+        now = monotonic()
+        if self.places and set(places) != set(self.places):  # the order alone means nothing
+            self.is_rotating = now - self.changed_at < ROTATION_SECONDS
+            self.changed_at = now
+        self.lookup_seconds = now - began_at
+        self.places = places
+        self.resolved_at = began_at
+
+    def _end_lookup(self, began_at: float) -> None:
+        with _lock:
+            with suppress(ValueError):  # an interrupted `refresh` ends its lookup too
+                self._running.remove(began_at)
+            waiters, self._waiters = list(self._waiters), set()
+        finish(waiters, [None] * len(waiters))
+
+
+_lock = native_rlock()  # reentrant, as a signal handler may make a call
+_table: WeakValueDictionary[str, HostName] = WeakValueDictionary()
+_newest: deque[HostName] = deque(maxlen=NAMES_MAX)
+
+
+def host_name(address: str) -> HostName:
+    """Return the entry for an address that has a host name. It stays in the table while the caller refers to it."""
+    with _lock:
+        name = _table.get(address)
+        if name is None:
+            name = _table[address] = HostName(address)
+            _newest.append(name)
+        return name
+
+
+def resolve(address: str, timeout_seconds: float | None = None) -> list[Place]:
+    """Return the socket addresses of any "host:port", like HostName.resolve. Raises OSError and ConfigError."""
+    if not has_host_name(address):
+        return _ask_system(address, socket.AI_NUMERICHOST)
+    if timeout_seconds is None:
+        timeout_seconds = time_limits.connection_lookup_seconds
+    return host_name(address).resolve(timeout_seconds)
+
+
+def lookup_failure(address: str) -> str:
+    """Return a message if the address has a host name whose lookups fail at present; otherwise "". Never blocks."""
+    name = _table.get(address)
+    return name.failure if name is not None else ""
+
+
+def with_lookup_failure(reason: str, address: str) -> str:
+    """Add any failed lookup to the reason for a failed connection, because the name may have moved meanwhile."""
+    name = _table.get(address)
+    failure = name.failure if name is not None and name.places else ""
+    return f"{failure}, and its last known address fails ({reason})" if failure else reason
+
+
+def family_of(place: Place) -> socket.AddressFamily:
+    """Return the address family of a socket address."""
+    return socket.AF_INET if len(place) == 2 else socket.AF_INET6
+
+
+def _let_lookups_end() -> None:
+    """Before a fork: wait for new lookups. A child would inherit the locks that they hold in the C library."""
+    deadline = monotonic() + FORK_SECONDS
+    with _lock:
+        names = list(_table.values())
+    for name in names:
+        while (age := name.unanswered_seconds) is not None and age < FORK_SECONDS and monotonic() < deadline:
+            _sleep(0.0005)
+
+
+def _reset_after_fork() -> None:
+    """In a forked child: keep the parent's addresses, but not its lookups."""
+    global _lock
+    _lock = native_rlock()
+    for name in list(_table.values()):
+        name.drop_lookups()
+
+
+os.register_at_fork(before=_let_lookups_end, after_in_child=_reset_after_fork)
+
+
+def grpc_target(places: list[Place]) -> str:
     """Return the target with which gRPC tries these socket addresses in order."""
     if all(len(place) == 2 for place in places):
         return "ipv4:" + ",".join(f"{ip}:{port}" for ip, port in places)
@@ -57,82 +274,3 @@ def _as_ipv6(ip: str, port: int, flow: int = 0, scope: int = 0) -> str:
     if ":" not in ip:
         return f"[::ffff:{ip}]:{port}"
     return f"[{ip.partition('%')[0]}%25{scope}]:{port}" if scope else f"[{ip}]:{port}"
-
-
-class NameLookup:
-    """Keeps the gRPC target for a host name current while it is in use. Use it only where gRPC may be used.
-
-    One lookup runs at a time. A failed lookup keeps the earlier addresses, so an outage of the name server does not
-    end working connections.
-    """
-
-    def __init__(self, address: str) -> None:
-        self._address = address
-        self._lock = native_lock()
-        self._places: list[Any] = []
-        self._target = ""
-        self._error = "no answer in time"
-        self._ended_at = self._used_at = -math.inf
-        self._is_running = False
-        self._waiters: set[Waiter] = set()
-
-    @property
-    def is_needed(self) -> bool:
-        """Whether `target` waits for a lookup, because the addresses are unknown or were not used recently."""
-        return not self._target or monotonic() - self._used_at > IDLE_SECONDS
-
-    def target(self, timeout_seconds: float) -> str:
-        """Return the target with the name's addresses. Raises grpc.RpcError if the name has never had any."""
-        waiter = Waiter() if self.is_needed else None
-        with self._lock:
-            starts = not self._is_running and (waiter is not None or monotonic() - self._ended_at > REFRESH_SECONDS)
-            self._is_running |= starts
-            if waiter is not None:
-                self._waiters.add(waiter)
-        if starts:
-            try:
-                spawn_beside(self._look_up, name="geraft lookup")
-            except NodeStopped:  # no thread can be started
-                self._look_up()
-        if waiter is not None and not waiter.wait(timeout_seconds):
-            with self._lock:
-                self._waiters.discard(waiter)
-        self._used_at = monotonic()
-        if not self._target:
-            host, _ = split_address(self._address)
-            raise _unresolved_error_class()(f"{NEVER_CONNECTED}: the name {host} can't be resolved ({self._error})")
-        return self._target
-
-    def _look_up(self) -> None:
-        try:
-            places = [place for *_, place in _resolve_beside(self._address)]
-            if places and set(places) != set(self._places):  # name servers rotate the order
-                self._places, self._target = places, grpc_target(places)
-        except OSError as error:
-            self._error = error.strerror or str(error)
-        except UnicodeError:
-            self._error = "it is not a valid host name"
-        finally:
-            with self._lock:
-                self._is_running, self._ended_at = False, monotonic()
-                waiters, self._waiters = list(self._waiters), set()
-            finish(waiters, [None] * len(waiters))
-
-
-@cache
-def _unresolved_error_class() -> type[Exception]:
-    """Define the class at its first use, because its base class loads gRPC."""
-
-    class NameNotResolved(grpc.RpcError):
-        """Has the form of gRPC's error for a call that got no connection."""
-
-        def code(self) -> grpc.StatusCode:
-            return grpc.StatusCode.UNAVAILABLE
-
-        def details(self) -> str:
-            return str(self)
-
-        def trailing_metadata(self) -> tuple[()]:
-            return ()
-
-    return NameNotResolved
