@@ -16,6 +16,7 @@ import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from operator import call
 from typing import Any, NamedTuple, TypeVar
 
@@ -221,6 +222,10 @@ def lengthen(path: str, more_bytes: int, bytes_max: int) -> None:
 
 RESERVE_BYTES_MIN, RESERVE_BYTES_MAX = 64 * 2**20, 256 * 2**20
 
+kept_by_fetch: ContextVar[int | None] = ContextVar("kept_by_fetch", default=None)
+"""The bytes that must stay free while this thread stores or installs a fetched snapshot. The node can't pass them as an
+argument, because the user's app is between the node and the code that writes the files."""
+
 
 class DiskSpace(NamedTuple):
     """The free space of a file system, and the part of it that new data must leave. Both are 0 if they are unknown."""
@@ -237,20 +242,26 @@ class DiskSpace(NamedTuple):
 
         frees_more: whether the work is sure to free more space than that at once.
         """
-        return not self.reserve_bytes or self.free_bytes - size_bytes >= self.reserve_bytes // (16 if frees_more else 3)
+        kept_bytes = kept_by_fetch.get()
+        if kept_bytes is None:
+            kept_bytes = self.reserve_bytes // (16 if frees_more else 3)
+        return not self.reserve_bytes or self.free_bytes - size_bytes >= kept_bytes
 
     def __str__(self) -> str:
         return f"{self.free_bytes / 1e6:.0f} MB are free, and the reserve is {self.reserve_bytes / 1e6:.0f} MB"
 
 
+def default_reserve_bytes(disk_bytes: int) -> int:
+    """Return the default reserve of a file system of this size: a tenth of it, within limits."""
+    return min(max(disk_bytes // 10, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX, disk_bytes // 3)
+
+
 def disk_space(path: str, reserve_bytes: int = 0) -> DiskSpace:
-    """Measure the file system of the path. The default reserve is a tenth of its size, within limits. Raises
-    OSError."""
+    """Measure the file system of the path. Raises OSError."""
     found = os.statvfs(path)
     if not found.f_blocks:  # some file systems do not report their size
         return DiskSpace()
-    size_bytes = found.f_blocks * found.f_frsize
-    default_bytes = min(max(size_bytes // 10, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX, size_bytes // 3)
+    default_bytes = default_reserve_bytes(found.f_blocks * found.f_frsize)
     return DiskSpace(found.f_bavail * found.f_frsize, reserve_bytes or default_bytes)
 
 

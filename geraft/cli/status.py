@@ -64,7 +64,8 @@ def status(
 
     Exits with 1 if no node answers. --check also fails without a leader that has a quorum, and for two clusters, two
     leaders, a running member without its vote, a listed machine that is no member, different states, a nearly full
-    disk, and a continuous backup that fails or is more than a minute behind. It asks twice before it fails.
+    disk, a disk without room to catch up after an absence, and a continuous backup that fails or is more than a minute
+    behind. It asks twice before it fails.
 
     \b
     Example

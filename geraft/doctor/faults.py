@@ -1,11 +1,13 @@
 """Faults that a cluster hides while it accepts writes: a second cluster, a second leader, a member without its vote, a
-listed machine that is no member, a nearly full disk, a continuous backup that is behind.
+listed machine that is no member, a nearly full disk, a disk without room to catch up, a continuous backup that is
+behind.
 
 `geraft status --check`, `geraft doctor` and the web page report them. A member that is down is no such fault.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -76,6 +78,10 @@ def faults_in(nodes: Sequence[Mapping[str, Any]], listed_ids: Collection[str] = 
         if (free_bytes := node.get("disk_free_bytes", 0)) < node.get("disk_reserve_bytes", 0):
             advice = "delete data, or add space (docs/storage.md)"
             faults.append(Fault(node["id"], "its disk is nearly full", f"{free_bytes / 1e6:.0f} MB are free", advice))
+        if missing_bytes := node.get("disk_missing_bytes"):
+            detail = f"{math.ceil(missing_bytes / 1e6)} MB are missing"
+            advice = "add the missing disk space (docs/storage.md)"
+            faults.append(Fault(node["id"], "its disk lacks the room to catch up after an absence", detail, advice))
     for leader in leaders[:1]:
         explained = {fault.about for fault in faults}
         faults += [fault for fault in _absent_machines(leader, members, listed_ids) if fault.about not in explained]

@@ -10,7 +10,7 @@ HEARD_SECONDS = 3.0
 
 
 class Survival(NamedTuple):
-    """Whether the cluster would still accept writes without any one of its members, and why."""
+    """Whether the cluster would still accept writes without any one of its members and get it back, and why."""
 
     survives: bool
     reason: str
@@ -35,6 +35,10 @@ def survival_of(nodes: Sequence[Mapping[str, Any]], leader: Mapping[str, Any] | 
     majority = voters // 2 + 1
     names = f" (not {', '.join(sorted(unready))})" if unready else ""
     reason = f"{ready} of {voters} voters {'is' if ready == 1 else 'are'} ready{names}, and a write needs {majority}"
+    voter_ids = sorted([leader["id"], *(peer["id"] for peer in peers)])
+    short = [id for id in voter_ids if answers.get(id, {}).get("disk_missing_bytes")]
+    if short and ready > majority:
+        return Survival(False, f"{', '.join(short)} would lack the disk space to catch up afterwards")
     return Survival(ready > majority, reason)
 
 

@@ -37,16 +37,25 @@ from geraft.pages.directory import PageStores, ReadEntry
 from geraft.pages.fallback import ReadLog, StartingPointSearch
 from geraft.pages.files.names import FoundFile, databases_path
 from geraft.pages.files.version import Version
+from geraft.pages.room import SENT_PAGE_BYTES, room_for_fetch
 from geraft.pages.snapshots.checksums import Measure, MeasuredChunks, PageMeasures
 from geraft.pages.snapshots.kept import KeptSnapshots
 from geraft.pages.snapshots.references import as_full_snapshot, split_reference
-from geraft.pages.snapshots.stream import MAGIC, decode_snapshot, encode_pages, encode_start, encode_state, peek
+from geraft.pages.snapshots.stream import (
+    MAGIC,
+    decode_snapshot,
+    encode_pages,
+    encode_start,
+    encode_state,
+    peek,
+    peek_page_count,
+)
 from geraft.pages.space_use import SpaceUse
 from geraft.pages.state import DatabaseState, Head, Writer
 from geraft.pages.upkeep import FileUpkeep
 from geraft.replicated.pending_entries import PendingEntries
 from geraft.replicated.query_time import last_entry_age
-from geraft.replicated.space_needs import UpkeepRoom
+from geraft.replicated.space_needs import FetchNeed, UpkeepRoom
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
@@ -123,6 +132,10 @@ class DatabasesApp(TimedAppAdapter):
         self._last_applied: tuple[LogTime | None, float] = None, 0.0
         """The log time of the last entry, and the node's wall clock when it applied that entry."""
         self._has_shrunk = False
+        self._command_bytes = 0
+        """The size of all commands that the structures have got."""
+        self._covered_bytes = 0
+        """The part of that size which the last snapshot covers."""
         self._freeing_times: list[float] = []
         self._databases: dict[str, DatabaseState] = {}
         """The state of each database, by name.
@@ -227,6 +240,19 @@ class DatabasesApp(TimedAppAdapter):
     def upkeep_room(self) -> UpkeepRoom:
         return self._upkeep.room()
 
+    def fetch_need(self) -> FetchNeed:
+        """Return the room for a snapshot of this state, if each command has enlarged the structures. Any thread."""
+        page_count = sum(database.head.page_count for database in self._databases.copy().values())
+        own_bytes = self.kept_snapshots.own_bytes + self._command_bytes - self._covered_bytes
+        return room_for_fetch(own_bytes + page_count * SENT_PAGE_BYTES, page_count, may_refer=self._may_refer())
+
+    def before_fetch(self, size_bytes: int, chunks: Iterator[bytes]) -> tuple[FetchNeed, Iterator[bytes]]:
+        """Return the room for an arriving snapshot, and all its chunks."""
+        page_count, chunks = peek_page_count(chunks)
+        if page_count:
+            self._files.delete_unused()  # such as the files of a fetched snapshot that was discarded
+        return room_for_fetch(size_bytes, page_count, may_refer=self._may_refer()), chunks
+
     def _is_ahead(self, name: str) -> bool:
         """Return whether the page store is ahead of the replicated state, as it is while a restarted node replays its
         log.
@@ -241,6 +267,7 @@ class DatabasesApp(TimedAppAdapter):
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
         if not request.startswith(MARK) or self.app.context.feature_level < DATABASES_LEVEL:
+            self._command_bytes += len(request)
             return TimedAppAdapter.process_write(self, request, entry_index)
         try:
             decoded = decode_request(request)
@@ -489,6 +516,16 @@ class DatabasesApp(TimedAppAdapter):
         return self._count_voters() >= REFERRING_VOTERS_MIN or not self._upkeep.can_leave_references()
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+        store_copy = self._copy_state(snapshot_index)
+        command_bytes = self._command_bytes
+
+        def store() -> None:
+            store_copy()
+            self._covered_bytes = command_bytes
+
+        return store
+
+    def _copy_state(self, snapshot_index: int) -> Callable[[], None]:
         if self.is_any_ahead() and self._databases:
             raise SnapshotFailed("the node is still replaying the commits of its databases after its start")
         if not self._databases:
@@ -521,7 +558,6 @@ class DatabasesApp(TimedAppAdapter):
             return
         received = MeasuredChunks(chunks)
         snapshot = decode_snapshot(received)
-        self._files.check_room(snapshot)
         pending = self.kept_snapshots.begin_reference(self._files.build(snapshot, {}))
         pages = PageMeasures().measure(pending.versions)
         state = encode_state(snapshot.databases)
@@ -540,6 +576,7 @@ class DatabasesApp(TimedAppAdapter):
         reference, chunks = split_reference(() if snapshot_index is None else super().open_snapshot(snapshot_index))
         snapshot = decode_snapshot(chunks)
         self.kept_snapshots.own_bytes = sum(map(len, snapshot.pieces))
+        self._covered_bytes = self._command_bytes
         if snapshot_index is None:
             super().install_snapshot(None)
         else:  # first, as the structures reject the snapshot of another class before a file is changed

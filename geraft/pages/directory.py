@@ -17,10 +17,8 @@ from itertools import groupby
 
 from geraft.common.logs import Logger
 from geraft.common.scratch_directory import ScratchDirectory
-from geraft.errors import StorageFailed
-from geraft.files import disk_space, open_file, wait_for_disk
+from geraft.files import open_file, wait_for_disk
 from geraft.pages.commands import COMMIT_HEAD, Kind, encode_request
-from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files.building import build_version
 from geraft.pages.files.names import MARKER_SUFFIX, FileKind, FoundFile, find_files, root_path, store_prefix
 from geraft.pages.files.open_files import OpenFiles, PagesDamaged, damage_error, storage_errors
@@ -151,15 +149,6 @@ class PageStores:
             if kind in (FileKind.DATA, FileKind.ROOT):
                 with storage_errors(path):
                     os.close(open_file(path, os.O_RDWR if kind is FileKind.ROOT else os.O_RDONLY))
-
-    def check_room(self, snapshot: DecodedSnapshot) -> None:
-        """Raise StorageFailed if the pages of a snapshot do not fit beside the present files."""
-        self.delete_unused()  # such as the files of a fetched snapshot that was discarded
-        size_bytes = PAGE_BYTES * sum(one.head.page_count + one.staged_count for one in snapshot.databases.values())
-        with storage_errors(self.path):
-            space = disk_space(os.path.dirname(self.path))
-        if not space.has_room(size_bytes, frees_more=True):
-            raise StorageFailed(f"its databases need {size_bytes / 1e6:.0f} MB, but {space}: add space", path=self.path)
 
     def build(self, snapshot: DecodedSnapshot, skipped: Mapping[str, object]) -> dict[str, Version]:
         """Write the pages of a full snapshot to new files, and return the version of each database by name.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -16,7 +16,7 @@ from geraft.pages.fallback import ReadLog
 from geraft.pages.file_care import FileCare
 from geraft.pages.files.names import FileKind
 from geraft.pages.state import Head
-from geraft.replicated.space_needs import SpaceNeed, UpkeepRoom
+from geraft.replicated.space_needs import FetchNeed, SpaceNeed, UpkeepRoom
 from geraft.runtime.extension import AppFiles
 from geraft.simple import SnapshotRepository
 
@@ -113,6 +113,9 @@ class DatabasesExtension(ObjectExtension):
     def on_idle(self) -> bool:
         return self._app.write_behind()
 
+    def before_fetch(self, size_bytes: int, chunks: Iterator[bytes]) -> tuple[FetchNeed, Iterator[bytes]]:
+        return self._app.before_fetch(size_bytes, chunks)
+
     def before_snapshot(self) -> bool:
         return not self._app.is_any_ahead() and super().before_snapshot()
 
@@ -154,6 +157,11 @@ class DatabasesExtension(ObjectExtension):
 
     def upkeep_room(self) -> UpkeepRoom:
         return self._app.upkeep_room()
+
+    def fetch_need(self, estimated_bytes: int) -> FetchNeed:
+        need = self._app.fetch_need()
+        # A wrapper may make its snapshots in a way that the app does not count.
+        return need._replace(snapshot_bytes=estimated_bytes) if self._is_wrapped else need
 
     def file_bytes(self) -> int:
         return sum(database.size_bytes for database in self._app.database_statuses())

@@ -6,14 +6,19 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 
-from geraft.pages.deltas import PAGE_BYTES
+from geraft.pages.deltas import HEAD, PAGE_BYTES
 from geraft.pages.files.appender import file_blocks
 from geraft.pages.files.cleaning import TIGHT_DEAD_SHARE_MAX, cost_bytes, tight_active_dead_blocks
+from geraft.pages.files.page_map import FANOUT
 from geraft.pages.files.store import PageStore
-from geraft.replicated.space_needs import UpkeepRoom
+from geraft.replicated.space_needs import FetchNeed, UpkeepRoom
 from geraft.storage.snapshot_repositories import CHUNK_BYTES
 
 SNAPSHOTS_KEPT = 2
+SENT_PAGE_BYTES = HEAD.size + PAGE_BYTES
+"""The size of a page in a full snapshot."""
+MAP_BLOCKS = 3
+"""The blocks of the map that are written with each FANOUT pages of a snapshot."""
 
 
 def room_for_cleaning(stores: Iterable[PageStore]) -> UpkeepRoom:
@@ -35,6 +40,17 @@ def room_for_cleaning(stores: Iterable[PageStore]) -> UpkeepRoom:
         tolerated_blocks = int(TIGHT_DEAD_SHARE_MAX * live_blocks) + tight_active_dead_blocks(live_blocks)
         future_dead_blocks += max(live_blocks + tolerated_blocks - store.stored_blocks, 0)
     return UpkeepRoom(working_bytes, 2 * working_bytes + future_dead_blocks * PAGE_BYTES)
+
+
+def room_for_fetch(size_bytes: int, page_count: int, *, may_refer: bool) -> FetchNeed:
+    """Return the room for a snapshot of another node, which has this size and so many pages.
+
+    may_refer: whether the pages go straight into data files. Otherwise they are copied there from a full snapshot.
+    """
+    file_bytes = (page_count + MAP_BLOCKS * page_count // FANOUT) * PAGE_BYTES
+    if may_refer:
+        return FetchNeed(max(size_bytes - page_count * SENT_PAGE_BYTES, 0), file_bytes=file_bytes)
+    return FetchNeed(size_bytes, install_bytes=file_bytes)
 
 
 def snapshot_sizes(directory: str) -> list[int]:

@@ -146,7 +146,7 @@ class FileUpkeep:
         return any(self._snapshots.newest_two()[-1:])
 
     def _data_bytes(self) -> int:
-        return sum(store.head.page_count for store in self._files.stores.values()) * PAGE_BYTES
+        return sum(store.head.page_count for store in self._files.stores.copy().values()) * PAGE_BYTES
 
     def wants_snapshot(self, log_bytes: float) -> bool:
         """Return whether a new snapshot frees enough space, or gives a small cluster its second copy of the pages.

@@ -7,6 +7,7 @@ voters that have room for the write are no majority: a single full disk counts a
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -89,6 +90,8 @@ class DiskReserve:
         """Whether the app has removed data since the disk became low, and since the last snapshot for that reason."""
         self.has_met_shortage = False
         """Whether this leader has got a write while a voter lacked room for growth, but not for an empty entry."""
+        self.on_measured: Callable[[], None] = lambda: None
+        """A function that measures more, on the same thread. It may raise OSError."""
         self._written_bytes = 0
         self._measure_at = 0.0
 
@@ -117,6 +120,7 @@ class DiskReserve:
         with suppress(OSError):  # the store reports a missing directory
             if self._directory:
                 self.report = self._measure()
+                self.on_measured()
         self.is_low = self.space.is_low
         if self.is_low and not was_low:
             log.error("%s: the disk is nearly full: %s", self._label, self.space)

@@ -7,12 +7,12 @@ in which a node calls the hooks of its start and stop. node_view.py has what an 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.app import RaftApp
 from geraft.errors import StorageCorrupt, StorageError
-from geraft.replicated.space_needs import CHANGES, SpaceNeed
+from geraft.replicated.space_needs import CHANGES, FetchNeed, SpaceNeed
 
 if TYPE_CHECKING:  # an app that runs without a node loads neither gevent nor the core
     from geraft.calls.requests import Call
@@ -109,6 +109,10 @@ class NodeExtension:
         more of it. After an exception, the node calls the hook again until it succeeds."""
         return False
 
+    def before_fetch(self, size_bytes: int, chunks: Iterator[bytes]) -> tuple[FetchNeed, Iterator[bytes]]:
+        """Return the space that an arriving snapshot needs, and all its chunks. This may read the first chunks."""
+        return FetchNeed(size_bytes), chunks
+
     def before_snapshot(self) -> bool:
         """Return whether a snapshot can begin without delaying commands. If not, do a step towards that; the node then
         calls the hook again."""
@@ -165,6 +169,13 @@ class NodeExtension:
         """Return the free space that the app's own files need; None if it has none. This may wait for the disk."""
         return None
 
+    def fetch_need(self, estimated_bytes: int) -> FetchNeed:
+        """Return the space for fetching a snapshot of the present state. This may wait for the disk.
+
+        estimated_bytes: the size of the newest snapshot and of the entries after it.
+        """
+        return FetchNeed(estimated_bytes)
+
     def file_bytes(self) -> int:
         """Return the size of the state in the app's own files."""
         return 0
@@ -176,6 +187,10 @@ class NodeExtension:
     def measure_snapshot(self, index: int) -> tuple[int, int] | None:
         """Return the size and the CRC-32 of what open_snapshot() yields; None if the node has to read that for them."""
         return None
+
+    def is_locked_for(self, read: bytes | None) -> bool:
+        """Return whether a lock of the app is held that this read needs, or any write if `read` is None. Any thread."""
+        return False
 
     read_past: Callable[[bytes, PendingEntries], bytes | None] | None = None
     """A function that answers like process_read, and on the same threads. It returns None if a pending entry may change

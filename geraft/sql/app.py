@@ -25,7 +25,7 @@ from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
-from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
+from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, FetchNeed, SpaceNeed
 from geraft.runtime.extension import NodeExtension, OffersExtras
 from geraft.simple import FileRepository
 from geraft.sql.hashes import hash_sample
@@ -36,9 +36,11 @@ from geraft.sql.snapshots import (
     INTERNAL_TABLE,
     DatabaseCopy,
     connect,
+    copy_bytes,
     create_database,
     install_copy,
     remove_database,
+    room_to_install,
 )
 from geraft.sql.statements import peek_keywords, read_statements
 from geraft.sql.writer import StatementWriter
@@ -89,6 +91,12 @@ class _SqlExtension(NodeExtension):
 
     def on_stuck(self, index: int) -> str:
         return self._app._way_out(index)
+
+    def before_fetch(self, size_bytes: int, chunks: Iterator[bytes]) -> tuple[FetchNeed, Iterator[bytes]]:
+        return room_to_install(size_bytes, self._app.path), chunks
+
+    def fetch_need(self, estimated_bytes: int) -> FetchNeed:
+        return room_to_install(copy_bytes(self._app.path, estimated_bytes), self._app.path)
 
     def space_need(self, command: bytes) -> SpaceNeed:
         try:

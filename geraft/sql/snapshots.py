@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from geraft.errors import StorageFailed
 from geraft.files import open_file, wait_for_disk, write_all
+from geraft.replicated.space_needs import FetchNeed
 from geraft.sql.hashes import hash_database
 from geraft.sql.statements import INTERNAL_PREFIX
 
@@ -99,6 +100,25 @@ def install_copy(chunks: Iterable[bytes], path: str, database: sqlite3.Connectio
         raise StorageFailed(f"the snapshot could not be written to {temporary}: {error}", path=temporary) from error
     finally:
         remove_database(temporary)
+
+
+def room_to_install(size_bytes: int, path: str) -> FetchNeed:
+    """Return the room for a snapshot, and for install_copy(), which writes it to a temporary file and to the WAL."""
+    wal_bytes = size_bytes + size_bytes // 100  # each page has a header there, and an entry in the index
+    return FetchNeed(size_bytes, install_bytes=size_bytes + max(wal_bytes - _size_of(f"{path}-wal"), 0))
+
+
+def copy_bytes(path: str, estimated_bytes: int) -> int:
+    """Return the size of a copy of the database. The estimate decides how much of the WAL counts as new pages."""
+    file_bytes = _size_of(path)
+    return max(file_bytes, min(file_bytes + _size_of(f"{path}-wal"), estimated_bytes))
+
+
+def _size_of(path: str) -> int:
+    try:
+        return os.path.getsize(path)
+    except OSError:
+        return 0
 
 
 @contextlib.contextmanager

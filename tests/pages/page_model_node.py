@@ -56,8 +56,8 @@ def small_limits(seed: int, file_blocks: int) -> Iterator[None]:
     with ExitStack() as stack:
         for name, value in limits.items():
             stack.enter_context(patch(f"geraft.pages.files.{name}", value))
-        for module in ("directory", "upkeep"):  # by its page count, a sparse database would not fit on any disk
-            stack.enter_context(patch(f"geraft.pages.{module}.disk_space", return_value=DiskSpace()))
+        # By its page count, a sparse database would not fit on any disk.
+        stack.enter_context(patch("geraft.pages.upkeep.disk_space", return_value=DiskSpace()))
         stack.enter_context(patch("os.urandom", random.randbytes))
         yield
 

@@ -27,7 +27,7 @@ from geraft.runtime.space_reclaimer import EMPTY_ENTRIES
 
 RESERVE_BYTES = 64 * PAGE_BYTES
 PAGES_PER_COMMAND = 12
-MEASURING_MODULES = "pages.files.store", "pages.upkeep", "pages.directory", "storage.snapshot_repositories"
+MEASURING_MODULES = "pages.files.store", "pages.upkeep", "storage.snapshot_repositories"
 
 
 class SmallDisk:

@@ -138,18 +138,16 @@ def test_cluster_that_drops_to_two_voters_makes_full_snapshots_only_with_room(fr
         assert node.is_reference(node.take_snapshot()) == (not has_room)
 
 
-def test_fetched_snapshot_that_does_not_fit_is_refused_before_a_page_is_written() -> None:
-    with single_app(refers=True) as node:
+@pytest.mark.parametrize("refers", [False, True])
+def test_room_for_a_fetched_snapshot_is_known_before_a_page_is_written(refers: bool) -> None:
+    with single_app(refers=refers) as node:
         node.commit_pages(dict.fromkeys(range(1, 301), page("a")))
-        index = node.take_snapshot()
+        stream = node.stream(node.take_snapshot())
         before = data_files(node.directory)
-        with (
-            patch("geraft.pages.directory.disk_space", return_value=DiskSpace(5 * 10**6, 64 * 10**6)),
-            patch("geraft.pages.directory.build_version", side_effect=AssertionError),
-            pytest.raises(StorageFailed, match=r"need 1 MB, but 5 MB are free.*add space"),
-        ):
-            node.app.save_snapshot([node.stream(index)], index + 1)
-        assert (data_files(node.directory), node.app.list_snapshots()) == (before, [index])
+        need, chunks = node.app.before_fetch(len(stream), iter([stream[:3], stream[3:30], stream[30:]]))
+        assert (need.file_bytes, need.install_bytes) == ((303 * PAGE_BYTES, 0) if refers else (0, 303 * PAGE_BYTES))
+        assert need.snapshot_bytes < PAGE_BYTES if refers else need.snapshot_bytes == len(stream)
+        assert (b"".join(chunks), data_files(node.directory)) == (stream, before)
 
 
 @needs_proc

@@ -16,7 +16,6 @@ from geraft.pages.state import Head
 
 UNSYNCED_WRITES_MAX = 4
 """Number of writes of 1 MiB after which the file is synced. One large sync later would delay the syncs of the log."""
-UNSYNCED_BYTES_MAX = UNSYNCED_WRITES_MAX * FANOUT * PAGE_BYTES
 
 
 def build_version(prefix: str, head: Head, batches: Iterable[tuple[bool, Pages]]) -> Version:
@@ -33,11 +32,17 @@ def build_version(prefix: str, head: Head, batches: Iterable[tuple[bool, Pages]]
             maps[kind] = appender.append(maps[kind], pages=of_kind)
         if is_sync_due:
             appender.sync()
-            if not disk_space(os.path.dirname(prefix)).has_room(UNSYNCED_BYTES_MAX, frees_more=True):
-                raise OSError(errno.ENOSPC, "the rest of the disk is kept for the log")
         appender.end_file_if_complete(max(head.page_count, sum(appender.sizes.values())))
 
     for count, some in enumerate(in_batches(batches, FANOUT // PAGES_AT_ONCE), 1):
         with storage_errors(prefix):
+            size_bytes = sum(len(pages) for _, pages in some) * PAGE_BYTES
+            if count > UNSYNCED_WRITES_MAX:
+                _check_room(os.path.dirname(prefix), size_bytes)
             wait_for_disk(append, some, count % UNSYNCED_WRITES_MAX == 0)
     return Version(appender.files, appender.root(head, maps[False], maps[True]), {})
+
+
+def _check_room(directory: str, size_bytes: int) -> None:
+    if not wait_for_disk(disk_space, directory).has_room(size_bytes, frees_more=True):
+        raise OSError(errno.ENOSPC, "the rest of the disk is kept for the log")

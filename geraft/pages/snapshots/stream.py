@@ -103,6 +103,18 @@ def peek(chunks: Iterable[bytes], size_bytes: int) -> tuple[bytes, Iterator[byte
     return start, chain([start], remaining)
 
 
+def peek_page_count(chunks: Iterable[bytes]) -> tuple[int, Iterator[bytes]]:
+    """Return the number of pages in a snapshot, and all its chunks. Raises StorageCorrupt."""
+    state_at = len(MAGIC) + RECORD.size
+    start, chunks = peek(chunks, state_at)
+    if not start.startswith(MAGIC) or len(start) < state_at:
+        return 0, chunks
+    state_end = state_at + RECORD.unpack_from(start, len(MAGIC))[1]
+    start, chunks = peek(chunks, state_end)
+    databases = _decode_state(start[state_at:state_end])
+    return sum(one.head.page_count + one.staged_count for one in databases.values()), chunks
+
+
 def decode_snapshot(chunks: Iterable[bytes]) -> DecodedSnapshot:
     """Read a snapshot up to the point where its pages begin.
 

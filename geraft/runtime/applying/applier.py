@@ -28,6 +28,7 @@ from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.extension import NodeExtension, extension_of
 from geraft.runtime.loop.callers import Proposal, answer_calls
 from geraft.runtime.reads.recent_entries import RecentEntries
+from geraft.runtime.snapshots.fetch_room import FetchRoom
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
@@ -170,10 +171,15 @@ class Applier(WorkerThread):
             retrier=self.retrier,
             links=links,
             on_replaced=self._on_state_replaced,
+            pause=self._pause,
             label=label,
         )
         if hasattr(app, "leader_first"):  # a public attribute, so a user's app may have it too
             app.leader_first = costly
+
+    def limit_fetches(self, room: FetchRoom) -> None:
+        """Refuse snapshots that do not fit on the disk. Call this before the thread starts."""
+        self._installer.room = room
 
     def connect(self, events: ApplierEvents, snapshots: SnapshotMaker, cluster: ClusterAccess | None = None) -> None:
         """Set the components that could only be created after this applier. Call this before the first entry is

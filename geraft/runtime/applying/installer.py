@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
@@ -16,10 +17,14 @@ from geraft.runtime.applying.pauses import Stopped
 from geraft.runtime.applying.progress import Progress
 from geraft.runtime.applying.retries import Retrier
 from geraft.runtime.reads.recent_entries import RecentEntries
+from geraft.runtime.snapshots.fetch_room import FetchRoom, NoRoomToFetch
 from geraft.runtime.snapshots.snapshot_fetch import FetchCancelled, SnapshotFetch
 from geraft.storage.base import StoredState
 
 log = Logger(__name__)
+
+NO_ROOM_SECONDS = 1.0
+"""Pause after a snapshot that did not fit. The leader reads and sends several megabytes for each attempt."""
 
 
 class Installer:
@@ -28,6 +33,7 @@ class Installer:
     app_disk: the app's own disk; None if it has none.
     on_replaced: a callback that is called when a fetched snapshot has replaced the state, before that is committed
     to the app's disk and reported.
+    pause: a function that sleeps for so many seconds, and raises Stopped.
     label: the node's name in log messages.
     """
 
@@ -42,6 +48,7 @@ class Installer:
         retrier: Retrier,
         links: NodeLinks,
         on_replaced: Callable[[], None],
+        pause: Callable[[float], None],
         label: str,
     ) -> None:
         self._app = app
@@ -53,6 +60,9 @@ class Installer:
         self._on_replaced = on_replaced
         self._label = label
         self._links = links
+        self._pause = pause
+        self.room: FetchRoom | None = None
+        """The guard of the node's disk space; None in a replay."""
         self._fetch_error = ""  # of the last failed fetch
 
     def resume_from_app_disk(self, state: StoredState) -> bool:
@@ -73,7 +83,10 @@ class Installer:
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace the state with a fetched snapshot. Raises Stopped; the next start then installs it again."""
-        self._app.install_snapshot(snapshot.index)
+        if self.room is None:
+            self._app.install_snapshot(snapshot.index)
+        else:
+            self.room.install(snapshot, self._pause)
         self._recent.forget()
         self._batches.restore(snapshot.sessions)
         self._on_replaced()
@@ -94,7 +107,7 @@ class Installer:
         """
         self._links.snapshots.on_fetch_started(fetch.last_entry.index)
         try:
-            snapshot = fetch.save(self._app.save_snapshot)
+            snapshot = fetch.save(partial(self._save, fetch))
         except Exception as error:
             self._links.snapshots.discard(fetch.last_entry.index, fetched=True)
             if isinstance(error, FetchCancelled):
@@ -105,6 +118,13 @@ class Installer:
         self._links.events.fetched(fetch, snapshot)
         return snapshot
 
+    def _save(self, fetch: SnapshotFetch, chunks: Iterator[bytes], index: int) -> None:
+        if self.room is None:
+            self._app.save_snapshot(chunks, index)
+        else:
+            assert fetch.snapshot is not None, "the record comes first"
+            self.room.save(fetch.snapshot, chunks)
+
     def _report_failed_fetch(self, fetch: SnapshotFetch, error: Exception) -> None:
         """End the fetch, and report its failure after a pause, which delays the next attempt."""
         fetch.cancel()
@@ -114,5 +134,8 @@ class Installer:
         message = "%s: snapshot %d.%d could not be fetched from %s: %s"
         log.log(level, message, self._label, *fetch.last_entry, fetch.leader, error)
         with contextlib.suppress(Stopped):
-            self._retrier.pause_once()
+            if isinstance(error, NoRoomToFetch):
+                self._pause(NO_ROOM_SECONDS)
+            else:
+                self._retrier.pause_once()
         self._links.events.fetched(fetch, None)

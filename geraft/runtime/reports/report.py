@@ -16,6 +16,7 @@ from geraft.core.effects import Role
 from geraft.core.entries import INDEX_MAX
 from geraft.core.membership import Birth, Configuration, advice_after_data_loss, initial_configuration, is_founded_by
 from geraft.core.progress import ReplicationState
+from geraft.core.quorum import is_quorum
 from geraft.core.raft import Raft
 from geraft.names import printable
 from geraft.runtime.disk_reserve import DiskReport
@@ -190,7 +191,7 @@ class StatusReporter:
             apply_error,
             waiting,
             parts.applier.done_index,
-            fetch,
+            None if fetch is None or fetch.error else fetch,
             snapshot_error,
             parts.storage.warning,
         )
@@ -262,6 +263,7 @@ class StatusReporter:
             disk_free_bytes=space.free_bytes,
             disk_reserve_bytes=space.reserve_bytes,
             disk_warning=disk_warning,
+            disk_missing_bytes=self._disk_missing_bytes(last_applied),
             backup_age_seconds=max(time.time() - backup.wall_us / 1e6, 0.001) if backup.wall_us else 0.0,
             backup_error=printable(backup.error),
             listed_ids=tuple(sorted(self._listed)),
@@ -276,6 +278,17 @@ class StatusReporter:
             date_ahead_seconds=max(leader.clock.ahead_us(raft.now), 0) / 1e6 if leader is not None else 0.0,
         )
         return parts.extension.on_status(status)
+
+    def _disk_missing_bytes(self, last_applied: int) -> int:
+        """Return the space that is missing for a refused snapshot, or else for one after an absence."""
+        room, raft = self._parts.fetch_room, self._parts.raft
+        if room.refused_index > last_applied:
+            return room.refused_missing_bytes
+        configuration = raft.configuration
+        may_miss_writes = raft.id in configuration.members and is_quorum(
+            configuration.voter_ids - {raft.id}, configuration.quorum_groups
+        )
+        return room.missing_bytes if may_miss_writes else 0
 
     def _fetch_error(self) -> str:
         """Why the snapshot that this node needs could not be fetched; "" if there is no such error."""

@@ -228,6 +228,9 @@ class NodeStatus:
     than 0.4.0."""
     disk_warning: str = ""
     """Why the disk needs more space soon; empty if it has enough."""
+    disk_missing_bytes: int = 0
+    """Disk space to add, so that the node can fetch and install a snapshot after an absence. It is 0 if the node has
+    enough, if the cluster accepts no writes without this node, or if its release is older than 0.7.0."""
     backup_age_seconds: float = 0.0
     """Age of the newest entry that the continuous backup has saved; 0 if there is none."""
     backup_error: str = ""

@@ -4,6 +4,7 @@ snapshot_manager    makes snapshots by copy or fold
 last_snapshot       the snapshot that a node makes as it stops, if its app's code may be edited
 snapshot_catalogue  which snapshots exist, are readable, and may be deleted
 snapshot_fetch      a snapshot that streams from the leader into the app
+fetch_room          whether the disk has room for such a snapshot, now or after an absence
 
 A snapshot is made in three steps:
 

@@ -62,6 +62,7 @@ class SnapshotCatalogue:
         self.damaged: dict[int, str] = {}
         self._in_use: Counter[int] = Counter()
         self._forgetting: set[int] = set()
+        self._forgotten: set[int] = set()  # indexes that wait for their deletion
         self.unrecorded: set[int] = set()
         self.spared: set[int] = set()
         self._arriving: Counter[int] = Counter()  # number of fetches by index that may yet be recorded
@@ -82,6 +83,23 @@ class SnapshotCatalogue:
         """Index of `newest`, 0 if there is none."""
         with self._guard:
             return max(self._sound(), default=0)
+
+    @property
+    def kept(self) -> list[Snapshot]:
+        """The two newest snapshots that are not known to be damaged, the newest last."""
+        with self._guard:
+            return [self._recorded[index] for index in self._sound()[-SNAPSHOTS_KEPT:]]
+
+    @property
+    def has_surplus(self) -> bool:
+        """Whether the app holds a snapshot that is about to be recorded or deleted."""
+        with self._guard:
+            return bool(self.unrecorded or self._forgetting or self._forgotten)
+
+    @property
+    def is_fetch_pending(self) -> bool:
+        """Whether a fetched snapshot is being stored, or is about to be recorded."""
+        return bool(self._arriving)
 
     def _sound(self) -> list[int]:
         """Indexes of readable snapshots, ascending. Call with the guard held."""
@@ -186,9 +204,15 @@ class SnapshotCatalogue:
         """The store has removed the snapshot from its catalogue, so it may be deleted."""
         with self._guard:
             self._forgetting.discard(index)
+            self._forgotten.add(index)
 
     def delete(self, index: int) -> None:
         """Delete the snapshot from the app, unless a newer one with the same index is recorded or about to be."""
+        self._delete(index)
+        with self._guard:
+            self._forgotten.discard(index)
+
+    def _delete(self, index: int) -> None:
         with self._deletion:
             with self._guard:
                 if index in self._recorded or index in self._forgetting or self._may_be_recorded(index):

@@ -187,10 +187,14 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self.keep = self.catalogue.keep
         self._failure = ""  # why the last attempt failed
         self._failures = 0  # since the last success, FAILURES_MAX at most
-        self._log_bytes_min = 0
+        self.log_bytes_min = 0
         self._grown_bytes = 0  # growth of the log since the last snapshot was started; the applier's thread only
         self._applied_bytes = 0  # growth of the log since the start
         self._copied_at_bytes = -math.inf, 0.0  # its values at the last two copies; the log of earlier runs is unknown
+        self._begun_at_bytes: dict[int, int] = {}  # its values at the unrecorded snapshots, by index; needs the guard
+        self._covered_bytes = 0  # the part of _applied_bytes that the newest snapshot covers
+        self._is_folding = False
+        self._is_unsupported = False  # whether the app has turned out to make no snapshots
         self._due_bytes = math.inf  # growth that starts the next one
         self.has_oversized_spare = False  # whether the state has shrunk, so that another snapshot frees much space
         self._has_background_request = False  # whether a snapshot for which no caller waits has no index yet
@@ -221,12 +225,28 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     @property
     def is_automatic(self) -> bool:
         """Whether the node makes snapshots that were not requested."""
-        return self._log_bytes_min > 0
+        return self.log_bytes_min > 0
 
     @property
     def is_storing(self) -> bool:
         """Whether a copy of the state is being stored, or waits for that."""
         return self._phase is ManagerPhase.STORING_COPY or self._copy is not None
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether a new snapshot takes disk space, and the one that it replaces is not deleted yet."""
+        return self.is_storing or self._is_folding or self.catalogue.has_surplus
+
+    @property
+    def may_compact(self) -> bool:
+        """Whether the node has a snapshot or is going to make one."""
+        return self.newest is not None or (self.is_automatic and not self._is_unsupported)
+
+    @property
+    def next_size_bytes(self) -> int:
+        """The size of a snapshot of the present state, if each entry since the newest one has added its own size."""
+        newest = self.newest
+        return (newest.size_bytes if newest is not None else 0) + self._applied_bytes - self._covered_bytes
 
     @property
     def failures(self) -> int:
@@ -245,7 +265,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     def tune(self, compaction_log_bytes: int) -> None:
         """Apply Config.compaction_log_bytes. With 0, the growth of the log causes no snapshots."""
-        self._log_bytes_min = compaction_log_bytes
+        self.log_bytes_min = compaction_log_bytes
         self._set_due()
 
     def _set_due(self) -> None:
@@ -255,8 +275,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """
         newest = self.newest
         written_bytes = newest.size_bytes - self._extension.shared_bytes(newest.index) if newest is not None else 0
-        size_bytes = max(self._log_bytes_min, written_bytes)
-        self._due_bytes = size_bytes * 2.0**self._failures if self._log_bytes_min else math.inf
+        size_bytes = max(self.log_bytes_min, written_bytes)
+        self._due_bytes = size_bytes * 2.0**self._failures if self.log_bytes_min else math.inf
 
     def log_grew(self, size_bytes: int) -> None:
         """Add the size of a batch to the log's growth, and start a snapshot if one is due. On the applier's thread."""
@@ -271,6 +291,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """Queue a copy of the state to be stored and recorded. The app may have stored it already. On the applier's
         thread."""
         self._grown_bytes = 0
+        self._note_begun(index)
         self._copied_at_bytes = self._copied_at_bytes[1], self._applied_bytes
         with self._guard:
             outdated = self._copy
@@ -284,6 +305,10 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         elif outdated.store is None:
             self.queue.put(DeleteWork(outdated.snapshot_index))
 
+    def _note_begun(self, index: int) -> None:
+        with self._guard:
+            self._begun_at_bytes[index] = self._applied_bytes
+
     def failed(self, index: int, error: Exception, *, by_growth: bool = False) -> None:
         """Record that no snapshot of index could be made. The log is kept, and the next request tries again.
 
@@ -292,7 +317,10 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._failures = min(self._failures + 1, FAILURES_MAX)
         self._copied_at_bytes = -math.inf, -math.inf
         self._set_due()
-        if by_growth and isinstance(error, NotImplementedError):
+        with self._guard:
+            self._begun_at_bytes.pop(index, None)
+        self._is_unsupported = isinstance(error, NotImplementedError)
+        if by_growth and self._is_unsupported:
             log.log(
                 logging.INFO if self._failures > 1 else logging.WARNING,
                 "the app makes no snapshots, so the log grows without end and each start applies all of it: %s",
@@ -333,6 +361,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         with self._guard:
             self._failure = ""
             self._failures = 0
+            self._covered_bytes = self._begun_at_bytes.get(snapshot.index, self._applied_bytes)
+            self._begun_at_bytes = {at: size for at, size in self._begun_at_bytes.items() if at > snapshot.index}
         self._set_due()
         self._answer_waiters(snapshot.index)
         self.catalogue.collect()
@@ -394,6 +424,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 return
             if may_copy and self._copy_now(index, sessions, waiting, by_growth):
                 return
+            self._note_begun(index)
             # A fold reads from the store, which may still be writing the last applied entries.
             self._log_writer.queue.put(lambda: self.queue.put(FoldWork(index, sessions, waiting, by_growth)))
 
@@ -474,7 +505,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def work(self, item: Any) -> bool:
         match item:
             case FoldWork():
+                self._is_folding = True
                 self._fold(item)
+                self._is_folding = False
             case DeleteWork():
                 self.catalogue.delete(item.snapshot_index)
             case _:

@@ -52,6 +52,7 @@ from geraft.runtime.reports.measurements import TraceSpans
 from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals, StallReporter
 from geraft.runtime.reports.readiness import Readiness
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.snapshots.fetch_room import FetchRoom
 from geraft.runtime.snapshots.snapshot_manager import PeriodicFold, SnapshotManager
 from geraft.runtime.space_reclaimer import SpaceReclaimer
 from geraft.runtime.startup.entry_state import EntryState
@@ -170,6 +171,9 @@ class NodeComponents:
             app_pool,
         )
         self.snapshot_manager.tune(settings.compaction_log_bytes)
+        self.fetch_room = FetchRoom(app, extension, self.disk, self.snapshot_manager, storage.path)
+        self.disk.on_measured = self.fetch_room.measure
+        applier.limit_fetches(self.fetch_room)
         self.applied_log = AppliedLog(applier, storage, self.snapshot_manager, lambda: self.raft.durable_index)
         self.key_authorizer = KeyAuthorizer(app, lambda: applier.cluster_state.access)
         self.readers = self.readers_kind(app, settings.read_threads, on_crash, app_pool, self.key_authorizer)
