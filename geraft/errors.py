@@ -159,6 +159,18 @@ class NodeForked(Rejected, NothingHappened):
     """
 
 
+class ReentrantCall(Rejected, RuntimeError):
+    """A Unix signal handler made a call that would have to wait for the code that the handler has interrupted. Nothing
+    was written. Make the call after the handler has returned."""
+
+    def __init__(self, message: str = "") -> None:
+        super().__init__(
+            message
+            or "this call would wait for the code that it has interrupted, so nothing was written: in a signal handler,"
+            " set a flag, and make the call after the handler has returned"
+        )
+
+
 class Refused(Rejected):
     """The state machine refuses the command. Raise this exception in a command method or in process_write, with the
     reason as its message:

@@ -13,6 +13,7 @@ from geraft.errors import (
 from geraft.names import checked_addresses, is_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
+from geraft.threads.reentry import sections
 
 FULL_SECONDS = 3.0
 """Time for which a server is avoided after it has reached its limit of clients. Meanwhile the calls go to other
@@ -72,7 +73,7 @@ class ClusterView:
         """Store the leader and the members from a server's answer to a request for the leader."""
         members = _member_addresses(answer.configuration)
         leader = answer.leader_address if is_address(answer.leader_address) else ""
-        with self._lock:
+        with sections.exclusive, self._lock:
             self.unreachable_since.pop(address, None)
             if members and answer.term >= self._members_term:  # a removed server may have an outdated list
                 self.members = members
@@ -88,7 +89,7 @@ class ClusterView:
 
     def reset_terms(self) -> None:
         """Discard the leader and the terms, as a restored or recovered copy of the cluster has its own terms."""
-        with self._lock:
+        with sections.exclusive, self._lock:
             self.leader = ""
             self._leader_term = 0
             self._members_term = 0
@@ -98,7 +99,7 @@ class ClusterView:
 
         hint: the leader's address as that server reports it; "" if it reports none.
         """
-        with self._lock:
+        with sections.exclusive, self._lock:
             if self.leader in ("", address):
                 self.leader = hint if hint != address else ""
                 self._leader_term = 0
@@ -110,7 +111,7 @@ class ClusterView:
 
     def note_unreachable(self, address: str) -> None:
         """Record that the connection to the server failed. If it was the presumed leader, there is none now."""
-        with self._lock:
+        with sections.exclusive, self._lock:
             self.unreachable_since.setdefault(address, monotonic())
             if self.leader == address:
                 self.leader = ""
@@ -118,7 +119,7 @@ class ClusterView:
 
     def note_failed_probe(self, address: str) -> None:
         """Record that the server is unreachable for a probe. Unlike `note_unreachable`, keep the presumed leader."""
-        with self._lock:
+        with sections.exclusive, self._lock:
             self.unreachable_since.setdefault(address, monotonic())
 
     def note_full(self, address: str) -> None:

@@ -18,12 +18,14 @@ from geraft.errors import (
     AccessDenied,
     GeraftError,
     NodeFull,
+    ReentrantCall,
     UnknownGroup,
     Unreachable,
     WrongCluster,
 )
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
+from geraft.threads.reentry import Runner, sections
 from geraft.threads.waiters import Waiter, finish
 from geraft.transport.clients.seeds import shows_leader
 from geraft.transport.protocol.dialer import TURN_SECONDS
@@ -54,6 +56,14 @@ class LeaderProbe:
         self.answers: dict[str, pb.ClusterInfoRep] = {}
         self.errors: dict[str, GeraftError] = {}
         self.waiters: list[Waiter] | None = []
+        self.sender: Runner | None = Runner()
+        """The caller that sends the requests; None once all are sent."""
+
+    @property
+    def can_be_joined(self) -> bool:
+        """Whether a further caller may wait for this probe, instead of starting another one."""
+        is_lost = monotonic() - self.began_at >= LOST_PROBES * time_limits.client_probe_seconds
+        return self.waiters is not None and not is_lost
 
     @property
     def complete(self) -> bool:
@@ -162,18 +172,20 @@ class LeaderSearch:
         waiter = Waiter()
         mine: LeaderProbe | None = None
         try:
-            with self._lock:
+            with sections.exclusive, self._lock:
                 probe = self._probe
-                lost_seconds = LOST_PROBES * time_limits.client_probe_seconds
-                if probe is None or probe.waiters is None or monotonic() - probe.began_at >= lost_seconds:
+                if probe is None or not probe.can_be_joined:
                     is_first = self._checked.takes_first_cluster and not view.has_found_leader
                     mine = LeaderProbe(view.servers, list(view.unreachable_since), is_first=is_first)
                     probe = self._probe = mine
+                elif (sender := probe.sender) is not None and sender.is_interrupted:
+                    raise ReentrantCall()
                 assert probe.waiters is not None
                 probe.waiters.append(waiter)
             if mine is not None:
                 for address in mine.asked:
                     self._connections.mode.enter(self._ask_for_leader, mine, address, name="geraft probe")
+                mine.sender = None
         except BaseException:  # raised by a signal handler: without all requests, the probe would never end
             if mine is not None:
                 self._open_questions.clear()
@@ -190,7 +202,7 @@ class LeaderSearch:
         return probe
 
     def _end_probe(self, probe: LeaderProbe) -> None:
-        with self._lock:
+        with sections.exclusive, self._lock:
             waiters = probe.waiters
             probe.waiters = None
             if self._probe is probe:
@@ -204,7 +216,7 @@ class LeaderSearch:
         Open requests are reused because callers may start many probes a second. With TLS, a new connection for each
         probe would fill the server's queue of handshakes, and all requests would time out there.
         """
-        with self._lock:
+        with sections.exclusive, self._lock:
             earlier = self._open_questions.get(address)
             if earlier is not None and self.may_be_answered(earlier.began_at):
                 earlier.probe = max(earlier.probe, probe, key=lambda one: one.began_at)
@@ -212,7 +224,7 @@ class LeaderSearch:
             question = self._open_questions[address] = OpenQuestion(probe)
 
         def answered(answer: Any, error: GeraftError | None) -> None:
-            with self._lock:
+            with sections.exclusive, self._lock:
                 probe = question.probe
                 if self._open_questions.get(address) is question:
                     self._open_questions.pop(address, None)

@@ -19,6 +19,7 @@ from geraft.errors import (
     NodeFull,
 )
 from geraft.threads.native import interpreter_is_ending, monotonic, native_lock
+from geraft.threads.reentry import sections
 from geraft.threads.waiters import sleep
 
 POLL_SECONDS = 1.0
@@ -68,7 +69,7 @@ class Poller:
         if self._run is None:
             run = object()
             try:
-                with self._lock:
+                with sections.exclusive, self._lock:
                     if self._run is not None or self._connections.is_closed:
                         return
                     self._run = run
@@ -82,7 +83,7 @@ class Poller:
         connections = self._connections
         while True:
             sleep(POLL_SECONDS)
-            with self._lock:
+            with sections.exclusive, self._lock:
                 if self._run is not run:
                     return
                 is_idle = monotonic() - self._called_at > POLL_IDLE_SECONDS and not connections.waiting_over_grpc()
@@ -112,7 +113,7 @@ class Poller:
         return list(dict.fromkeys(asked + self._connections.waiting_over_grpc()))
 
     def _poll_one(self, address: str) -> None:
-        with self._lock:
+        with sections.exclusive, self._lock:
             if not self._needs_poll(address):
                 return
             self._polled_at[address] = monotonic()

@@ -19,10 +19,12 @@ from geraft.errors import (
     GeraftError,
     NodeForked,
     NodeStopped,
+    ReentrantCall,
 )
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread, acquire_client_hub, release_hub
-from geraft.threads.native import fork_generation, interpreter_is_ending, monotonic, native_lock
+from geraft.threads.native import fork_generation, holds, interpreter_is_ending, monotonic, native_lock
+from geraft.threads.reentry import check_not_exclusive, sections
 from geraft.threads.waiters import fail
 from geraft.transport.clients.call_client import CallStream, CheckServer, GrpcCallStream
 from geraft.transport.clients.call_client_frames import (
@@ -51,6 +53,9 @@ class ServerConnection:
     hub: the hub that runs the connections.
     group: the group on the server that all calls are for.
     check_server: a function that checks the server's cluster information before any call is sent; see CallStream.
+
+    A signal handler may interrupt a thread that is sending, which can block the stream and its hub. The handler's calls
+    then use a spare connection, which has a hub of its own.
     """
 
     def __init__(
@@ -72,6 +77,22 @@ class ServerConnection:
         self._asked_over_grpc_until = 0.0
         self._was_closed_without_answer = False
         self._closed = False
+        self._spares: list[ServerConnection] = []
+        """The spare connection, once one was needed. Concurrent callers may each have added one."""
+
+    def _spare(self) -> ServerConnection:
+        """Return the spare connection. Use it in the section `exclusive`, because it has no spare itself."""
+        if self._closed:
+            raise NodeStopped("the client was closed")
+        if self._hub.owns_grpc:  # in a patched process, the blocked hub may also run the node
+            raise ReentrantCall()
+        if not self._spares:
+            hub = HubThread(loads_grpc=False)
+            hub.start()
+            self._spares.append(
+                ServerConnection(self._mode, hub, self.address, self._dialer, self._group, self._check_server)
+            )
+        return self._spares[0]
 
     def submit(self, calls: list[Call], *, forwarded: bool, flushes: bool = False) -> None:
         """Send the calls. Never blocks.
@@ -80,6 +101,16 @@ class ServerConnection:
         instead of forwarding them.
         flushes: if True, do not wait for the next turn of the caller's hub, which a long computation would delay.
         """
+        sending = sections.sending
+        if holds(sending):
+            spare = self._spare()
+            with sections.exclusive:
+                spare._submit(calls, forwarded, flushes=True)
+        else:
+            with sending:
+                self._submit(calls, forwarded, flushes)
+
+    def _submit(self, calls: list[Call], forwarded: bool, flushes: bool = False) -> None:
         stream = self._streams.get(forwarded)
         if stream is None or stream.broken or self._closed:
             with self._lock:
@@ -114,7 +145,7 @@ class ServerConnection:
         self._grpc_until = monotonic() + GRPC_SECONDS
         for call in calls:
             try:
-                self.submit([call], forwarded=forwarded)
+                self._submit([call], forwarded)
             except NodeStopped as closed:
                 fail([call], closed)
 
@@ -126,10 +157,13 @@ class ServerConnection:
         """
         if call.wait(call.deadline - monotonic()):
             return True
-        stream = self._streams[forwarded]
+        stream = self._streams.get(forwarded)
+        if stream is None or holds(sections.sending):  # the call went over the spare connection
+            return call.wait(until - monotonic())
         if stream.is_up:
             return call.wait(until - monotonic())
-        stream.withdraw(call)  # otherwise the server might run it in addition to the next attempt
+        with sections.sending:
+            stream.withdraw(call)  # otherwise the server might run it in addition to the next attempt
         return False
 
     def ask_who_leads(self, timeout_seconds: float, answered: OnClusterInfo) -> bool:
@@ -149,13 +183,15 @@ class ServerConnection:
                 self._was_closed_without_answer = False
             answered(answer, error)
 
-        with self._lock:
-            streams = list(self._streams.values())
-        if not any(
-            isinstance(stream, FramedCallStream) and stream.ask_who_leads(timeout_seconds, on_cluster_info)
-            for stream in streams
-        ):
-            ask_who_leads(self._hub, self._dialer, self.address, self._group, timeout_seconds, on_cluster_info)
+        if holds(sections.sending):
+            hub = self._spare()._hub
+        else:
+            hub = self._hub
+            with sections.sending:
+                for stream in list(self._streams.values()):
+                    if isinstance(stream, FramedCallStream) and stream.ask_who_leads(timeout_seconds, on_cluster_info):
+                        return True
+        ask_who_leads(hub, self._dialer, self.address, self._group, timeout_seconds, on_cluster_info)
         return True
 
     def send_unary(self, rpc: UnaryRpc) -> bool:
@@ -171,7 +207,8 @@ class ServerConnection:
                 self._unary_over_grpc_until = monotonic() + GRPC_SECONDS
             rpc.answered(answer, error)
 
-        self._unary.send(rpc._replace(answered=answered))
+        connection = self._spare() if holds(sections.sending) else self
+        connection._unary.send(rpc._replace(answered=answered))
         return True
 
     def close(self) -> None:
@@ -182,11 +219,16 @@ class ServerConnection:
         self._unary.close()
         self.channel.close()
         self.patient_channel.close()
+        for spare in self._spares:
+            spare.close()
+            spare._hub.stop(0.0)
 
     def close_streams(self) -> None:
         """Close the streams of calls. Safe in any thread."""
         for stream in list(self._streams.values()):
             stream.close()
+        for spare in self._spares:
+            spare.close_streams()
 
     @property
     def is_connecting(self) -> bool:
@@ -241,7 +283,8 @@ class ServerConnections:
         return self._generation != fork_generation()
 
     def check(self) -> None:
-        """Raise NodeForked or NodeStopped if the connections can't be used. Takes no lock."""
+        """Raise NodeForked, NodeStopped or ReentrantCall if the connections can't be used. Takes no lock."""
+        check_not_exclusive()
         if self._generation != fork_generation():
             raise NodeForked("this client was made before a fork and does not work in the child: make one in the child")
         if self.is_closed:
@@ -254,7 +297,7 @@ class ServerConnections:
         self.check()
         connection = self.by_address.get(address)
         if connection is None:
-            with self._lock:
+            with sections.exclusive, self._lock:
                 connection = self.by_address.get(address)
                 if connection is None:
                     check_server = partial(self._checked.check, address)

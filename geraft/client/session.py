@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.client.retry import RETRY_SECONDS_MAX, AttemptTime, retry_until
 from geraft.common.time_limits import time_limits
-from geraft.errors import GeraftError, NodeStopped, OutcomeUnknown, ProposalDropped, SessionExpired
+from geraft.errors import GeraftError, NodeStopped, OutcomeUnknown, ProposalDropped, ReentrantCall, SessionExpired
 from geraft.pb import geraft_pb2 as pb
-from geraft.threads.native import monotonic, native_lock
+from geraft.threads.native import holds, monotonic, native_rlock
+from geraft.threads.reentry import Runner
 from geraft.threads.waiters import Waiter, fail, finish
 
 Attempt = Callable[[CallKind, bytes, SessionWrite, float], Any]
@@ -57,10 +58,12 @@ class _Opening(NamedTuple):
 
     holder: a weak reference to the call that opens the session.
     waiting: the waiters of the other callers that need the session.
+    runner: the greenlet of that call.
     """
 
     holder: RunningCallRef
     waiting: list[Waiter]
+    runner: Runner
 
 
 class _NumberedWrite(NamedTuple):
@@ -90,7 +93,7 @@ class WriteSession:
     def __init__(self, attempt: Attempt, may_retry: Callable[[BaseException], bool]) -> None:
         self._attempt = attempt
         self._may_retry_nothing = may_retry
-        self._lock = native_lock()
+        self._lock = native_rlock()
         self._name = 0  # in the replicated state; 0 if none is open
         self._index = 0
         self._next_number = 1
@@ -116,6 +119,8 @@ class WriteSession:
         deadline, raises a NothingHappened error if no attempt can have been applied, else OutcomeUnknown. Raises
         SessionExpired at once if the session expired after an attempt that may have been applied.
         """
+        if holds(self._lock):
+            raise ReentrantCall()
         now = monotonic()
         until = _end_of_first_attempt(now, deadline)
         held = _RunningCall(deadline)
@@ -141,6 +146,8 @@ class WriteSession:
 
         attempt: a function that sends calls once, and returns their answers.
         """
+        if holds(self._lock):
+            raise ReentrantCall()
         answers: list[Any] = []
         while len(answers) < len(commands):
             left = commands[len(answers) :][:BATCH_WRITES_MAX]
@@ -218,7 +225,9 @@ class WriteSession:
                     return self._take_number(held)
                 opening = self._opening
                 if opening is None or not _is_running(opening.holder):
-                    opening = self._opening = _Opening(weakref.ref(held), opening.waiting if opening else [])
+                    opening = self._opening = _Opening(weakref.ref(held), opening.waiting if opening else [], Runner())
+                elif opening.runner.is_interrupted:  # the signal handler opens a session of its own
+                    opening = self._opening = _Opening(weakref.ref(held), [], Runner())
                 else:
                     waiter = Waiter()
                     opening.waiting.append(waiter)

@@ -32,7 +32,7 @@ from functools import partial
 from typing import Any, TypeVar, get_args
 
 import apsw
-from gevent import monkey
+from gevent import getcurrent, monkey
 
 from geraft.calls.waiting_writes import end_waiting
 from geraft.common.forks import never_free
@@ -52,7 +52,7 @@ from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files import version
-from geraft.threads.native import fork_generation, monotonic
+from geraft.threads.native import existing_hub, fork_generation, monotonic
 from geraft.threads.signal_handlers import interrupt_in
 from geraft.threads.yield_timer import YieldTimer
 
@@ -110,6 +110,7 @@ class Connection(SqliteConnection):
       geraft.db.import_file().
     - interrupt() has no effect on a statement that is waiting for its turn to write.
     - A signal handler can't use a connection that is running a statement, but may read through another connection.
+    - A write raises Locked at once if it would wait for a transaction that only the calling thread can end.
     """
 
     _on_progress: Progress | None = None
@@ -148,6 +149,7 @@ class Connection(SqliteConnection):
         self._idle_seconds = idle_seconds
         self._consistency = consistency
         self._overlaps = overlap
+        self._is_for_one_thread = check_same_thread
         self._token_mark = b""
         self._state = READY
         self._lease: WriteLease | None = None
@@ -369,6 +371,14 @@ class Connection(SqliteConnection):
         finally:
             del self._turns[keeper]
 
+    def _keeps_lease_for(self, seconds: float) -> bool:
+        hub = existing_hub()
+        if getcurrent() in self._turns:
+            return True
+        may_be_shared = not self._is_for_one_thread or hub not in (None, getcurrent())
+        may_expire = self._idle_seconds is not None and self._used_at + self._idle_seconds < monotonic() + seconds
+        return not may_be_shared and (self._is_running or not may_expire)
+
     def _is_idle(self) -> bool:
         return self._idle_seconds is not None and monotonic() - self._idle_seconds > self._used_at
 
@@ -527,6 +537,8 @@ class Connection(SqliteConnection):
             raise _outdated()
         if read_version is None:
             file.release_version()  # the wait may be long
+        if link.keeper.is_blocked_by_caller(self._timeout_seconds):
+            raise Locked("database is locked: another connection of this thread is writing: end its transaction first")
         link.check_writable()
         end_waiting()  # before the lease, so that other writers do not wait for the fills of a cache
         lease = WriteLease(link.name, overlaps=self._overlaps, idle_seconds=self._idle_seconds, mark=self._token_mark)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from geraft.db.kept_lease import KeptLease
 from geraft.db.slow_writers import warn_if_slow
-from geraft.db.write_lease import ENDED, GRANTED, LOG_LOCATIONS, MEMORY_LOCATIONS, WriteLease
+from geraft.db.write_lease import ENDED, GRANTED, LOG_LOCATIONS, MEMORY_LOCATIONS, NOWHERE, WriteLease
 from geraft.errors import GeraftError
 from geraft.pages.commands import LEASE_SECONDS, Kind, encode_request
 from geraft.pb import geraft_pb2 as pb
@@ -37,6 +37,9 @@ class Owner(Protocol):
     """
     _is_closed: bool
     """Whether the connection is closed. `_lease` may still be set, if an exception has interrupted `close`."""
+
+    def _keeps_lease_for(self, seconds: float) -> bool:
+        """Return whether the transaction is certain to stay open if its own greenlet waits for this long."""
 
     def _end_if_idle(self) -> bool:
         """End the transaction if it has been idle for too long. Return True if no transaction is open. Never waits."""
@@ -75,6 +78,15 @@ class Keeper:
         """Keep renewing the lease as long as it is `owner._lease`, and release it afterwards."""
         self._leases[lease] = weakref.ref(owner)
         self._start()
+
+    def is_blocked_by_caller(self, seconds: float) -> bool:
+        """Return whether a wait of this length for the lease would be a wait for the caller's own transaction."""
+        for lease, reference in self._leases.copy().items():
+            if lease.phase is ENDED or lease.location is NOWHERE or (owner := reference()) is None:
+                continue
+            if _is_in_use(lease, owner) and lease.runner.is_interrupted and owner._keeps_lease_for(seconds):
+                return True
+        return False
 
     def watch(self, owner: Owner) -> object:
         """Start watching the owner's transaction, and end it if it is idle for too long. Returns a key for

@@ -39,6 +39,7 @@ from enum import Enum, auto
 
 from geraft.pages.commands import TOKEN_BYTES
 from geraft.threads.native import monotonic
+from geraft.threads.reentry import Runner
 
 
 class LeasePhase(Enum):
@@ -92,6 +93,7 @@ class WriteLease:
         self.overlaps = overlaps
         self.idle_seconds = idle_seconds or math.inf
         self.token = mark + secrets.token_bytes(TOKEN_BYTES - len(mark))
+        self.runner = Runner()
         self.phase = WAITING
         self.location = NOWHERE
         self.base = CONFIRMED

@@ -66,6 +66,12 @@ def _new_lock() -> Any:
 
 
 class _KeyValueExtension(NodeExtension):
+    def __init__(self, is_locked: Callable[[], bool]) -> None:
+        self._is_locked = is_locked
+
+    def is_locked_for(self, read: bytes | None) -> bool:
+        return read is None and self._is_locked()  # most reads need no lock
+
     def space_need(self, command: bytes) -> SpaceNeed:
         try:
             return REMOVES if _parse(command).HasField("delete") else ADDS
@@ -122,7 +128,7 @@ class KeyValueApp(SimpleRaftApp, OffersExtras):
         return reply, MakeSnapshot.COPY
 
     def _geraft_extension(self, outer: object) -> NodeExtension:
-        return _KeyValueExtension()
+        return _KeyValueExtension(self._lock.locked)
 
     def _write(self, request: bytes) -> bytes:
         try:

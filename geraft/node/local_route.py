@@ -86,6 +86,8 @@ class LocalRoute(Route):
     def write(self, kind: CallKind, command: bytes, timeout_seconds: float, wait_for_leader: bool) -> Any:
         if len(command) > self._tuner.config.largest_command_bytes or self._applier.inside:
             self.check_message(command)
+        if kind is not CallKind.COMMIT:
+            self._inline_reads.check_app_can_run(None, only_as_leader=True)
         self.has_written = True
         call = Call(kind, command, deadline=monotonic() + timeout_seconds, wait_for_leader=wait_for_leader)
         if tracing.tracer is not None:
@@ -102,6 +104,8 @@ class LocalRoute(Route):
         return answers
 
     def attempt(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
+        if kind is not CallKind.LEASE:
+            self._inline_reads.check_app_can_run(None, only_as_leader=True)
         self.has_written = True
         call = Call(kind, command, deadline=deadline, session=session)
         seconds = max(deadline - monotonic(), 0.0)
@@ -114,6 +118,7 @@ class LocalRoute(Route):
         self._put(call)
 
     def attempt_all(self, calls: list[Call]) -> list[Any]:
+        self._inline_reads.check_app_can_run(None, only_as_leader=True)
         self.has_written = True
         timed_out = partial(self._write_timed_out, max(calls[0].deadline - monotonic(), 0.0))
         with ExitStack() as spans:
@@ -158,6 +163,7 @@ class LocalRoute(Route):
         local_reads = self._inline_reads
         if (answer := local_reads.read_now(request, consistency, min_index)) is not None:
             return answer
+        local_reads.check_app_can_run(request, only_as_leader=consistency is Consistency.LEADER)
         call = (InlineRead if local_reads.can_answer(Consistency.STALE) else Call)(
             CallKind.READ,
             request,

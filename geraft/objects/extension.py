@@ -50,6 +50,9 @@ class ObjectExtension(NodeExtension):
         self.default_hash = checks.default_hash if self._is_checked else None
         self.make_adapter = checks.make_adapter
 
+    def is_locked_for(self, read: bytes | None) -> bool:
+        return self._checks.is_locked()
+
     # Start and stop
 
     def before_restore(

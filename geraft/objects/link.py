@@ -13,7 +13,16 @@ from geraft.calls.pending import send_pending_calls
 from geraft.calls.requests import Consistency
 from geraft.calls.waiting_writes import waiting_writes
 from geraft.common.time_limits import time_limits
-from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, FeatureLevelTooLow, GeraftError, ReadFailed, Refused
+from geraft.errors import (
+    AnswerLost,
+    ArgumentRefused,
+    ConfigError,
+    FeatureLevelTooLow,
+    GeraftError,
+    ReadFailed,
+    ReentrantCall,
+    Refused,
+)
 from geraft.objects.abilities import ability_for
 from geraft.objects.batch_sender import BatchSender, warn_if_daemonic
 from geraft.objects.calls import (
@@ -291,9 +300,11 @@ class ClusterLink:
             return self._choose(method)
         seconds = time_limits.call_seconds if self._timeout_seconds is None else self._timeout_seconds
         chosen: list[Method[..., Any]] = []
-        if not self._choosing.run(
-            lambda: chosen.append(self._choose(method)), min(2 * MEMBER_ANSWER_SECONDS, seconds / 10)
-        ):
+        with suppress(ReentrantCall):  # a signal handler asks by itself
+            self._choosing.run(
+                lambda: chosen.append(self._choose(method)), min(2 * MEMBER_ANSWER_SECONDS, seconds / 10)
+            )
+        if not chosen:
             return method if self.seal(method) in self.known else self._choose(method)
         self._has_chosen = True
         return chosen[0]

@@ -21,6 +21,7 @@ switch_interval.py  a short switch interval of the interpreter while a node runs
 stalls.py           detects hubs and processes that make no progress
 stacks.py           reads the stack of another thread
 signal_handlers.py  recognises interrupts, the exceptions of signal handlers, and has the rules for them
+reentry.py          keeps the call of a signal handler from waiting for the call that it has interrupted
 per_process.py      an object that each process creates for itself
 process_exit.py     the orderly stop at the end of a process
 gunicorn.py         keeps the hub of gunicorn's master running

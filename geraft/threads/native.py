@@ -17,7 +17,7 @@ from geraft.common.logs import Logger
 from geraft.common.platform import LISTS_THREADS, thread_exists
 from geraft.common.private_names import find_private
 from geraft.common.time_limits import time_limits
-from geraft.errors import NodeStopped
+from geraft.errors import NodeStopped, ReentrantCall
 
 log = Logger(__name__)
 
@@ -29,6 +29,9 @@ native_lock = monkey.get_original("_thread", "allocate_lock")
 
 native_rlock = monkey.get_original("_thread", "RLock")
 """The original `threading.RLock`, unaffected by monkey-patching."""
+
+holds: Callable[[Any], bool] = native_rlock._is_owned
+"""Return whether the calling thread holds a native_rlock. `threading.Condition` relies on the same method."""
 
 native_ident = monkey.get_original("_thread", "get_ident")
 
@@ -94,7 +97,7 @@ def _let_threads_end() -> None:
         _ending.discard(id)
 
 
-_fork_lock = native_lock()
+_fork_lock = native_rlock()
 
 _forks = 0
 """Number of forks between the process that imported geraft and this one."""
@@ -103,7 +106,7 @@ _forks = 0
 def _count_fork() -> None:
     global _forks, _fork_lock
     _forks += 1
-    _fork_lock = native_lock()  # the thread that held it does not exist here
+    _fork_lock = native_rlock()  # the thread that held it does not exist here
     _own_threads.clear()
     _ending.clear()
     _reserve.forget()
@@ -122,7 +125,12 @@ def fork_generation() -> int:
 
 
 def fork_lock() -> Any:
-    """Return a lock for objects that a forked child has to create again. The lock is always free right after a fork."""
+    """Return a lock for objects that a forked child has to create again. The lock is always free right after a fork.
+
+    Raises ReentrantCall if a signal handler has interrupted the holder.
+    """
+    if holds(_fork_lock):
+        raise ReentrantCall()
     return _fork_lock
 
 

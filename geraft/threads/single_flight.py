@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
+from geraft.errors import ReentrantCall
 from geraft.threads.native import fork_generation, fork_lock
+from geraft.threads.reentry import Runner
 from geraft.threads.waiters import Waiter, finish
+
+
+class _Flight(NamedTuple):
+    generation: int
+    runner: Runner
+    waiters: list[Waiter]
 
 
 class SingleFlight:
@@ -17,7 +26,7 @@ class SingleFlight:
     """
 
     def __init__(self) -> None:
-        self._flight: tuple[int, list[Waiter]] | None = None
+        self._flight: _Flight | None = None
 
     def run(self, work: Callable[[], object], patience_seconds: float | None = None) -> bool:
         """Run the work and return True. If another caller is already running it, wait for that caller and return
@@ -26,17 +35,21 @@ class SingleFlight:
         False does not mean that the work succeeded: an exception of the work is raised only in the caller that runs it.
 
         patience_seconds: the longest wait for the other caller; None for no limit.
+
+        Raises ReentrantCall if a signal handler has interrupted the work.
         """
         waiter = Waiter()
-        mine: tuple[int, list[Waiter]] | None = None
+        mine: _Flight | None = None
         try:
             with fork_lock():
                 generation = fork_generation()
                 # An execution of another generation belongs to the parent process.
-                if self._flight is None or self._flight[0] != generation:
-                    mine = self._flight = generation, []
+                if self._flight is None or self._flight.generation != generation:
+                    mine = self._flight = _Flight(generation, Runner(), [])
+                elif self._flight.runner.is_interrupted:
+                    raise ReentrantCall()
                 else:
-                    self._flight[1].append(waiter)
+                    self._flight.waiters.append(waiter)
             if mine is not None:
                 work()
                 return True
@@ -46,8 +59,8 @@ class SingleFlight:
         waiter.wait(patience_seconds)
         return False
 
-    def _land(self, flight: tuple[int, list[Waiter]]) -> None:
+    def _land(self, flight: _Flight) -> None:
         with fork_lock():
             if self._flight is flight:
                 self._flight = None
-        finish(flight[1], [None] * len(flight[1]))
+        finish(flight.waiters, [None] * len(flight.waiters))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any
 
 import gevent
@@ -121,7 +121,7 @@ class HubCallbacks:
         now = monotonic() / DEADLINE_STEP_SECONDS
         for step in [step for step in self._due if step <= now]:
             wake_all(deque(self._due[step]), False)
-            self._due.pop(step, None)
+            self._due.pop(step, set()).clear()
         if not self._due:
             timer, self._timer = self._timer, None
             if timer is not None:
@@ -209,20 +209,23 @@ class Waiter:
         assert isinstance(callbacks, HubCallbacks), "no thread waits for a remote call"
         due: set[Waiter] | None = None
         timer = None
+        unexpired: Container[Waiter]
         if timeout_seconds is None:
-            pass
+            unexpired = (self,)
         elif timeout_seconds >= PRECISE_SECONDS:
-            due = callbacks.due_in(timeout_seconds)
+            unexpired = due = callbacks.due_in(timeout_seconds)
             due.add(self)
         else:
             timer = callbacks.hub.loop.timer(max(timeout_seconds, 0))
-            timer.start(wake_all, deque((self,)), False, update=True)  # the loop's clock stands still while code runs
+            unexpired = deque((self,))
+            timer.start(wake_all, unexpired, False, update=True)  # the loop's clock stands still while code runs
         self._greenlet = gevent.getcurrent()
         if not callbacks.waiters:
             callbacks.watcher.ref = True
         callbacks.waiters += 1
         try:
-            callbacks.hub.switch()  # until the answer or the timer
+            if not self.done and self in unexpired:  # the hub may have run while a signal handler made a call
+                callbacks.hub.switch()  # until the answer or the timer
         finally:
             self._greenlet = None
             callbacks.waiters -= 1

@@ -41,8 +41,9 @@ def handlers_of(code: CodeType) -> Callable[[int], int | None]:
 
 
 @contextmanager
-def interrupted_at(point: int) -> Iterator[list[str]]:
-    """Raise Interrupted at that point of geraft's code that the caller runs, counted from 0.
+def interrupted_at(point: int, handler: Callable[[], object] | None = None) -> Iterator[list[str]]:
+    """Raise Interrupted at that point of geraft's code that the caller runs, counted from 0. If there is a
+    handler, call that there instead.
 
     In a patched process other greenlets run in the same thread. If one of the node is hit, the node ends.
 
@@ -63,7 +64,9 @@ def interrupted_at(point: int) -> Iterator[list[str]]:
                 if instructions[last] in AFTER and handlers(last) == handlers(here):
                     if left == 0:
                         reached.append(f"{frame.f_code.co_qualname}, line {frame.f_lineno}")
-                        raise Interrupted(reached[0])
+                        if handler is None:
+                            raise Interrupted(reached[0])
+                        handler()
                     left -= 1
                 last = here
             return trace

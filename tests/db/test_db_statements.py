@@ -157,7 +157,9 @@ def test_whole_table_fits_into_the_buffer(connect: Connect, monkeypatch: pytest.
 # States
 
 
-def test_connection_makes_exactly_the_documented_transitions(store: Any, name: str, connect: Connect) -> None:
+def test_connection_makes_exactly_the_documented_transitions(
+    monkeypatch: pytest.MonkeyPatch, store: Any, name: str, connect: Connect
+) -> None:
     documented = {
         (source, target)
         for sources, target in re.findall(r"^\| ([A-Z, ]+?) +\| ([A-Z]+) ", state.__doc__, re.MULTILINE)
@@ -176,6 +178,8 @@ def test_connection_makes_exactly_the_documented_transitions(store: Any, name: s
             if self._state is interrupted and self._statement.keyword not in ("BEGIN", "ROLLBACK"):
                 raise KeyboardInterrupt
             return result
+
+    monkeypatch.setattr("geraft.db.keeper.Keeper.is_blocked_by_caller", lambda *_: False)  # as in another thread
 
     def lose_lease_to_a_writer() -> None:
         lose_lease(connection)

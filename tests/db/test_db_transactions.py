@@ -211,6 +211,7 @@ def test_failed_commit_does_not_hide_a_parallel_one_of_its_request(
     failing, other = connect(), connect()
     failing.executescript("BEGIN; UPDATE t SET v = 1")
     write, is_parallel = failing._link._write, False
+    monkeypatch.setattr("geraft.db.keeper.Keeper.is_blocked_by_caller", lambda *_: False)  # as in another thread
 
     def fail_to_commit(kind: Kind, lease: Any, *arguments: Any, **options: Any) -> Any:
         monkeypatch.setattr(failing._link, "_write", write)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from threading import Lock
 from typing import Any
 
 from geraft.errors import ConfigError
@@ -27,12 +28,13 @@ class LiveObject:
     context: Context
     """The context of `state`."""
 
-    def __init__(self, make: Callable[[], ReplicatedObject], lock: AbstractContextManager[Any]) -> None:
+    def __init__(self, make: Callable[[], ReplicatedObject], lock: Lock) -> None:
         state = make()
         if not isinstance(state, ReplicatedObject):
             raise ConfigError(f"{make!r} must make a ReplicatedObject, not a {type(state).__name__}")
         self.make = make
-        self.lock = lock
+        self.lock: AbstractContextManager[Any] = lock
+        self.is_locked = lock.locked
         self.variables: DeclaredVariables | None = None
         self.kind = kind = type(state)
         self.name = kind._geraft_name

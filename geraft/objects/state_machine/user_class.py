@@ -60,6 +60,7 @@ class UserClassChecks:
         self._checks_list = False
         self.declared = user_code.declared
         self.object_name = live.name
+        self.is_locked = live.is_locked
         self.name_guard = NameGuard(live.kind)
         self.make_adapter = live.kind._geraft_make_adapter
         self.has_user_code = bool(user_code)

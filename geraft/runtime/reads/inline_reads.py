@@ -11,12 +11,13 @@ import gevent
 from geraft.calls.requests import LOCAL_CONSISTENCIES, Call, CallKind, Consistency, InlineRead, LeasePath
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.reads import answer_follower
-from geraft.errors import GeraftError, ReadFailed, ReadTimeout
+from geraft.errors import GeraftError, ReadFailed, ReadTimeout, ReentrantCall
 from geraft.runtime.reads.leader_questions import LeaderQuestions
 from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
-from geraft.threads.native import monotonic, on_own_thread
+from geraft.threads.native import holds, monotonic, native_ident, on_own_thread
+from geraft.threads.reentry import sections
 from geraft.threads.signal_handlers import raise_interrupt
 from geraft.threads.waiters import finish
 
@@ -72,6 +73,27 @@ class InlineReader:
                 parts.lease_reads.counts[LeasePath.LOCAL] += 1
             return has_read_lease or leads_alone
         return consistency in LOCAL_CONSISTENCIES and applied_index >= min_index
+
+    def check_app_can_run(self, read: bytes | None, *, only_as_leader: bool) -> None:
+        """Raise ReentrantCall if the app can't serve this read, or a write, until the caller returns.
+
+        only_as_leader: True if a follower forwards the call, and so does not need its own app.
+        """
+        parts = self._parts
+        if only_as_leader and parts.raft.leadership is None:
+            return
+        is_in_query = gevent.getcurrent() in self._reading
+        if self.threads.ident == native_ident():
+            if not self.threads.includes_caller:
+                raise ReentrantCall(
+                    "this call would block the gevent hub that runs the app, so nothing was written: make it in a"
+                    " greenlet, and install a signal handler with gevent.signal_handler"
+                )
+            if holds(sections.sending):  # the node shares its hub with the clients
+                raise ReentrantCall()
+            is_in_query = is_in_query or (parts.extension.is_locked_for(read) and parts.readers.inside)
+        if is_in_query and parts.extension.is_locked_for(read):
+            raise ReentrantCall()
 
     def read_now(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
         """Read in the calling thread; return None if the read needs the node loop. Raises the errors of `read`."""

@@ -20,7 +20,7 @@ from geraft.errors import ConfigError, GeraftError, LeaseLost, NodeForked, NodeS
 from geraft.structures.coordination.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands
 from geraft.structures.queueing.queue_state import QueueState
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
-from geraft.threads.native import fork_generation, fork_lock, monotonic, native_lock, start_native_thread
+from geraft.threads.native import fork_generation, fork_lock, monotonic, native_rlock, start_native_thread
 from geraft.threads.waiters import Waiter, finish
 
 log = Logger(__name__)
@@ -164,7 +164,7 @@ class LeaseRenewer:
 
     def __init__(self, store: LeaseCommands) -> None:
         self._store = store
-        self._lock = native_lock()
+        self._lock = native_rlock()  # reentrant, as a signal handler may acquire a lease
         self._leases: dict[bytes, Lease] = {}
         self._inbox: SimpleQueue[Any] = SimpleQueue()
         """The input queue of the renewing thread.

@@ -25,7 +25,8 @@ from geraft.errors import AccessDenied, GeraftError, Rejected, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import tls_error_reason
 from geraft.threads.hub import HubThread
-from geraft.threads.native import existing_hub, native_lock
+from geraft.threads.native import existing_hub, holds, native_lock
+from geraft.threads.reentry import sections
 from geraft.transport.clients.call_client import CallStream, ReturnUnexecuted
 from geraft.transport.clients.crowd import Crowd
 from geraft.transport.members import liveness
@@ -286,7 +287,7 @@ class FramedCallStream(CallStream):
             if hub is None or hub is gevent.getcurrent():
                 self._send()
             else:  # one send for all calls of this turn of the hub: sending the first one alone would delay the others
-                hub.loop.run_callback(self._send)
+                hub.loop.run_callback(self._send_gathered)
         except BaseException:
             self._interrupted()
             raise
@@ -298,6 +299,14 @@ class FramedCallStream(CallStream):
     def withdraw(self, call: Call) -> None:
         with self._lock, suppress(ValueError):
             self._calls.calls.remove(call)
+
+    def _send_gathered(self) -> None:
+        """Send the calls of one turn of the callers' hub. Runs in that hub."""
+        if holds(sections.sending):  # a signal handler waits in a greenlet that may hold this stream's lock
+            self._interrupted()
+            return
+        with sections.sending:
+            self._send()
 
     def _send(self) -> None:
         """Send all queued calls, unless another thread is sending: that thread sends them, too."""
