@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from threading import Lock
 from typing import Any
 
 from geraft.errors import ConfigError
@@ -19,7 +18,7 @@ class LiveObject:
     """Holds the instance that commands change. An undo or a restore replaces it, so no other part keeps a reference.
 
     make: the function that returns the initial object.
-    lock: the lock under which the instance is read, changed and replaced.
+    lock: the threading.Lock under which the instance is read, changed and replaced.
 
     Raises ConfigError if the initial object is no ReplicatedObject, or if a snapshot can't contain it.
     """
@@ -28,7 +27,7 @@ class LiveObject:
     context: Context
     """The context of `state`."""
 
-    def __init__(self, make: Callable[[], ReplicatedObject], lock: Lock) -> None:
+    def __init__(self, make: Callable[[], ReplicatedObject], lock: Any) -> None:
         state = make()
         if not isinstance(state, ReplicatedObject):
             raise ConfigError(f"{make!r} must make a ReplicatedObject, not a {type(state).__name__}")
