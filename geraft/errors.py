@@ -93,6 +93,8 @@ class Unreachable(NothingHappened):
 
     is_of_all_servers = False
     """Whether the client has tried all nodes that it knows, rather than a single one."""
+    has_timed_out = False
+    """Whether a step such as the TLS handshake took too long, so that the node may only be slow."""
     is_unresponsive = False
     """Whether the node accepted the connection but sent nothing in time, as a suspended or busy process does."""
 

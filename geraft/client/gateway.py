@@ -147,7 +147,7 @@ class Gateway:
         """Return a server that answers: the leader, if one is known."""
         if self.view.leader:
             return self.connection(self.view.leader)
-        probe = self.search.probe(deadline)
+        probe = self.search.find_any(deadline)
         for address in probe.answers:
             return self.connection(self.view.leader or address)
         raise probe.no_answer_error()

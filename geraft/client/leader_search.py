@@ -11,6 +11,7 @@ from typing import Any
 
 from geraft.client.binding import CheckedServers, OtherIncarnation, OwnAddressTaken
 from geraft.client.cluster_view import ClusterView
+from geraft.client.retry import RETRY_SECONDS
 from geraft.client.server_connections import ServerConnections
 from geraft.client.single_requests import RequestSender
 from geraft.common.time_limits import time_limits
@@ -26,7 +27,7 @@ from geraft.errors import (
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.reentry import Runner, sections
-from geraft.threads.waiters import Waiter, finish
+from geraft.threads.waiters import Waiter, finish, sleep
 from geraft.transport.clients.seeds import shows_leader
 from geraft.transport.protocol.dialer import TURN_SECONDS
 
@@ -78,6 +79,14 @@ class LeaderProbe:
     @property
     def _met_other_cluster(self) -> bool:
         return any(isinstance(error, WrongCluster) for error in list(self.errors.values()))
+
+    @property
+    def may_get_answer(self) -> bool:
+        """Whether no server has answered, but some have neither refused the connection nor rejected the client."""
+        errors = map(self.errors.get, self.asked)
+        return not self.answers and any(
+            one is None or (isinstance(one, Unreachable) and one.has_timed_out) for one in errors
+        )
 
     def describe(self) -> str:
         """Return a human-readable description of the result."""
@@ -164,6 +173,16 @@ class LeaderSearch:
             may_be_in_handshake = self._connections.dialer.encrypts and monotonic() < until
             if probe.answers or probe.complete or not may_be_in_handshake:
                 return probe
+
+    def find_any(self, deadline: float) -> LeaderProbe:
+        """Probe like `probe`, but wait until the deadline for servers that may only be slow."""
+        probe = self.probe(deadline)
+        while probe.may_get_answer and monotonic() + RETRY_SECONDS < deadline:
+            sleep(RETRY_SECONDS)
+            later = self.probe(deadline)
+            if later.answers or later.complete:  # otherwise the earlier probe has the better reasons
+                probe = later
+        return probe
 
     def _probe_once(self, deadline: float) -> LeaderProbe:
         self._connections.check()

@@ -114,7 +114,7 @@ class AdminSender:
         gateway = self._gateway
         if leader := gateway.answering_leader(deadline):
             return leader
-        probe = gateway.search.probe(deadline)
+        probe = gateway.search.find_any(deadline)
         answering = list(probe.answers)
         if not answering:
             raise probe.no_answer_error()

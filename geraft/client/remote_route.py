@@ -337,7 +337,7 @@ class RemoteRoute(Route):
     def read_everywhere(self, request: bytes, timeout_seconds: float) -> dict[str, bytes | GeraftError]:
         info = self.cluster_info(self.timeout_seconds)
         answers: dict[str, bytes | GeraftError] = {}
-        for member in (*info.members, *info.learners):
+        for member in info.members:  # the learners are among them
             try:
                 answers[member.id] = self.ask(
                     CallKind.READ, request, Consistency.STALE, 0, timeout_seconds, address=member.address
@@ -432,7 +432,7 @@ class RemoteRoute(Route):
         except (Unreachable, UnknownGroup):
             gateway.view.note_unreachable(first)
             was_silent = monotonic() >= patience
-        probe = gateway.search.probe(deadline)
+        probe = gateway.search.probe(deadline) if was_silent else gateway.search.find_any(deadline)
         if not probe.answers and not was_silent:
             raise probe.no_answer_error()
         return ask(gateway.view.leader or next(iter(list(probe.answers)), first), deadline)
@@ -476,7 +476,7 @@ class RemoteRoute(Route):
             except NothingHappened:
                 gateway.view.note_unreachable(leader)
                 was_silent = monotonic() >= patience
-        probe = gateway.search.probe(deadline)
+        probe = gateway.search.probe(deadline) if was_silent else gateway.search.find_any(deadline)
         answers = sorted(probe.answers.values(), key=lambda answer: (answer.term, bool(answer.leader_id)))
         if answers:
             return _cluster_info(answers[-1])

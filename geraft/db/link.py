@@ -45,6 +45,7 @@ from geraft.errors import (
     ReadFailed,
     ReadTimeout,
     StorageError,
+    Unreachable,
 )
 from geraft.names import printable
 from geraft.node.lease_path import lease_path_of
@@ -264,7 +265,7 @@ class DatabaseLink:
                 if self._seen[0] > generation:
                     generation, version, entry_index = self._seen
             attempts += 1
-            with translating_errors(), contextlib.suppress(ReadTimeout):
+            with translating_errors(), contextlib.suppress(ReadTimeout, Unreachable):
                 self._query(seconds=CATCH_UP_SECONDS, consistency="stale", min_index=entry_index)
 
     # Writing

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from geraft.calls.pending import send_pending_calls
 from geraft.calls.requests import Consistency
 from geraft.calls.waiting_writes import waiting_writes
+from geraft.calls.web_requests import is_in_request
 from geraft.common.time_limits import time_limits
 from geraft.errors import (
     AnswerLost,
@@ -22,6 +23,7 @@ from geraft.errors import (
     ReadFailed,
     ReentrantCall,
     Refused,
+    Unreachable,
 )
 from geraft.objects.abilities import ability_for
 from geraft.objects.batch_sender import BatchSender, warn_if_daemonic
@@ -38,7 +40,6 @@ from geraft.objects.command_future import CommandFuture
 from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise
 from geraft.objects.versions import AGAIN_SECONDS, VersionSelector, call_as, capabilities_of, why_level_too_low
 from geraft.threads.native import fork_lock, monotonic
-from geraft.threads.single_flight import SingleFlight
 from geraft.threads.waiters import check_timeout
 
 if TYPE_CHECKING:
@@ -86,6 +87,7 @@ class _SharedLink:
         self.sealed: dict[Method[..., Any], bytes] = {}
         known = capabilities_of(cluster)
         self.known, self.shorter = known.commands, known.shorter
+        self.asking, self.asked = known.asking, known.asked
         self.required_until: dict[Method[..., Any], float] = {}
         """For each command, the time until which calls skip ClusterLink.require(), which looks for a process that
         supports the command."""
@@ -148,8 +150,6 @@ class ClusterLink:
         self.read = partial(shared.cluster.read, consistency=consistency, **self._freshness, **limit)
         self.known = shared.known
         self.kept = shared.kept
-        self._choosing = SingleFlight()
-        self._has_chosen = False
         self._sender: BatchSender | None = None
 
     @classmethod
@@ -296,18 +296,34 @@ class ClusterLink:
     ) -> Method[..., Any]:
         if self._kind._geraft_level_of(method) > 1:
             return self._choose_by_level(method, method.count_given(args, kwargs))
-        if self._has_chosen:  # after the first call, only commands that some members lack get here
+        return self._choose_once(method)
+
+    def _choose_once(self, method: Method[..., Any]) -> Method[..., Any]:
+        """Choose like _choose, but let concurrent first calls wait for one caller. If that fails, the next one asks."""
+        shared, sealed = self._shared, self.seal(method)
+        if sealed in shared.asked or self._is_in_outage():
             return self._choose(method)
-        seconds = time_limits.call_seconds if self._timeout_seconds is None else self._timeout_seconds
+        deadline = monotonic() + self.call_seconds
+        link = self
         chosen: list[Method[..., Any]] = []
+
+        def ask() -> None:
+            chosen.append(link._choose(method))
+            shared.asked.add(sealed)
+
         with suppress(ReentrantCall):  # a signal handler asks by itself
-            self._choosing.run(
-                lambda: chosen.append(self._choose(method)), min(2 * MEMBER_ANSWER_SECONDS, seconds / 10)
-            )
-        if not chosen:
-            return method if self.seal(method) in self.known else self._choose(method)
-        self._has_chosen = True
-        return chosen[0]
+            while sealed not in shared.asked and sealed not in self.known and (left := deadline - monotonic()) > 0:
+                if shared.asking.run(ask, left):
+                    return chosen[0]
+                # A short last attempt gives the caller the reason, such as a missing leader.
+                last_seconds = min(time_limits.client_last_attempt_seconds, self.call_seconds / 10)
+                link = self.changed(max(deadline - monotonic(), last_seconds), None, False, None, None)
+        return method if sealed in self.known else link._choose(method)
+
+    def _is_in_outage(self) -> bool:
+        """Return whether this is a web request that must fail at once, instead of waiting for another caller."""
+        slot = getattr(self._shared.cluster, "_slot", None)
+        return slot is not None and is_in_request() and slot().route.leaderless_seconds() >= self.call_seconds
 
     def _choose_by_level(self, method: Method[..., Any], count: int) -> Method[..., Any]:
         """Return a form of the command with as many of its parameters as the cluster's feature level allows.
@@ -433,7 +449,10 @@ class ClusterLink:
         ask = getattr(self._shared.cluster, "read_everywhere", None)
         if ask is None:  # a test double
             return {"": self._shared.cluster.read(request, consistency="lease")}
-        answers: Mapping[str, bytes | GeraftError] = ask(request, timeout_seconds)
+        try:
+            answers: Mapping[str, bytes | GeraftError] = ask(request, timeout_seconds)
+        except Unreachable as error:  # members may be silent, and the call itself still has time to reach them
+            return {"all members": error}
         return answers
 
     def command(self, method: Command[P, R]) -> CommandCall[P, R]:

@@ -11,6 +11,7 @@ from geraft.errors import GeraftError, Refused
 from geraft.objects.calls import pack_method_check, read_answer
 from geraft.objects.methods import Method
 from geraft.threads.native import fork_lock, monotonic
+from geraft.threads.single_flight import SingleFlight
 
 AGAIN_SECONDS = 5.0
 """Interval at which the members are asked again for their capabilities, while the newest version of a command can't
@@ -30,6 +31,9 @@ class MemberCapabilities:
         self.shorter: dict[AnyMethod, tuple[AnyMethod, float]] = {}
         """For each command with parameters that some members lack: the form without these parameters, to be called
         instead, and the time at which this cache entry expires."""
+        self.asking = SingleFlight()
+        self.asked: set[bytes] = set()
+        """The identifiers of the commands about which the members were asked at least once."""
 
 
 _known: WeakKeyDictionary[Any, MemberCapabilities] = WeakKeyDictionary()

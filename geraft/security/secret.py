@@ -71,6 +71,7 @@ class SecretTls(Tls):
         trusted = self.authority.pem
         certificate, key = self.authority.issue(TlsIdentity(CLUSTER, role, name), days=None)
         self._credentials = TlsCredentials(certificate, key, trusted, trusted)
+        self._credentials.access_key = member, *parts  # each client of a secret has a certificate of its own
 
     def __repr__(self) -> str:
         return f"<Tls of {self._member or 'a client'} from a secret>"

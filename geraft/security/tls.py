@@ -82,6 +82,8 @@ class TlsCredentials:
         self.token = "" if certificate else read_token(token)
         self.certificate, self.key, self.authorities = certificate, key, authorities
         self.client_authorities = client_authorities
+        self.access_key: object = certificate, authorities, self.token
+        """A hashable value. Callers with equal values trust the same servers, and are accepted by the same servers."""
         self._dialling = self._context(ssl.PROTOCOL_TLS_CLIENT, authorities)
 
     def _context(self, protocol: Any, authorities: bytes) -> ssl.SSLContext:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import secrets
+import socket
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +21,7 @@ from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.certificates import Certificates
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
 from geraft.transport.clients.call_client_frames import OnClusterInfo
@@ -106,12 +108,44 @@ def test_tls_handshakes_take_turns_and_do_not_count_for_the_limit_of_a_question(
     monkeypatch.setattr(TlsSocket, "shake_hands", slowly)
     monkeypatch.setattr(time_limits, "client_probe_seconds", 0.5)
     monkeypatch.setattr(dialer, "HANDSHAKES_MAX", 2)
-    app, tls = to_raft_app(KeyValueApp(), MemoryRepository()), certificates.client("admin")
+    app = to_raft_app(KeyValueApp(), MemoryRepository())
     with ExitStack() as stack:
         stack.enter_context(
             RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, tls=certificates.member("n1"))
         )
-        clients = [stack.enter_context(Client(address, tls=tls)) for _ in range(4)]
+        tls, sizes = certificates.client("admin"), range(2**24, 2**24 + 4)  # equal clients would share one question
+        clients = [stack.enter_context(Client(address, tls=tls, message_bytes_max=size)) for size in sizes]
         with ThreadPoolExecutor(4) as pool:
             assert [len(info.members) for info in pool.map(Client.cluster_info, clients)] == [1] * 4
     assert max(most) == 2
+
+
+def test_clients_with_the_same_secret_share_a_question(monkeypatch: pytest.MonkeyPatch) -> None:
+    connect, dialled, released = dialer.Dialer.connect, [], []
+
+    def connect_late(*arguments: object) -> object:
+        dialled.append(arguments)
+        while not released:
+            gevent.sleep(0.01)
+        return connect(*arguments)
+
+    (address,), secret = free_addresses(1), secrets.token_hex(32)
+    app = to_raft_app(KeyValueApp(), MemoryRepository())
+    with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, secret=secret), ExitStack() as stack:
+        clients = [stack.enter_context(Client(address, secret=one)) for one in (secret, secret, secrets.token_hex(32))]
+        monkeypatch.setattr(dialer.Dialer, "connect", connect_late)
+        probes = [client._gateway.search.probe(monotonic()) for client in clients]
+        wait_until("the last client dials", lambda: any(one[0] is clients[-1]._gateway.dialer for one in dialled))
+        released.append(True)
+        wait_until("all probes have ended", lambda: all(probe.complete for probe in probes))
+    assert ([len(probe.answers) for probe in probes], len(dialled)) == ([1, 1, 0], 2)
+
+
+@pytest.mark.real_limits(client_probe_seconds=0.02)
+@pytest.mark.parametrize("method", ["cluster_info", "status", "transfer_leadership"])
+def test_request_waits_for_a_silent_server_until_its_timeout(method: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent, Client(f"127.0.0.1:{silent.getsockname()[1]}") as client:
+        began_at = monotonic()
+        with pytest.raises(Unreachable):
+            getattr(client, method)(timeout_seconds=0.3)
+        assert monotonic() - began_at > 0.25

@@ -12,7 +12,7 @@ import errno
 import ssl
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import gevent
@@ -104,6 +104,7 @@ def connection_error(peer: str, failed: Exception) -> GeraftError:
         case OSError():
             unreachable = Unreachable(f"{peer}: {failed.strerror or failed}")
             unreachable.is_unresponsive = isinstance(failed, _Unresponsive)
+            unreachable.has_timed_out = isinstance(failed, TimeoutError)
             return unreachable
         case BadMessage():
             return Unreachable(f"{peer}: {failed}")
@@ -147,16 +148,41 @@ def ask_who_leads(
     hub.spawn(_ask, hub, dialer, address, group, timeout_seconds, answered)
 
 
+_unsent_questions: dict[object, list[OnClusterInfo]] = {}
+"""The callbacks of each request for the leader whose connection is being opened. Only its hub uses an item."""
+
+
 def _ask(
     hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
 ) -> None:
+    """Ask for the leader, or join an equal request of this process that has not been sent yet.
+
+    A server slows down the TLS handshakes of a host that opens many short connections (HandshakeLimiter). With a
+    connection for each client, a process with many clients would need many seconds to find a new leader.
+    """
+    key = object()
+    if (credentials := dialer.credentials) is not None and dialer.beside is None:
+        key = hub, address, group, timeout_seconds, dialer.message_bytes_max, credentials.access_key
+    callbacks = _unsent_questions.setdefault(key, [])
+    callbacks.append(answered)
+    if len(callbacks) > 1:
+        return
+    answer, error = None, None
     try:
-        with dialer.turn(hub, address, "question"), response_limit(timeout_seconds + dialer.handshake_seconds):
-            answer = _fetch_cluster_info(hub, dialer, address, group, timeout_seconds)
+        with ExitStack() as limits:
+            try:
+                limits.enter_context(dialer.turn(hub, address, "question"))
+                limits.enter_context(response_limit(timeout_seconds + dialer.handshake_seconds))
+                sock = dialer.connect(hub, address, "", timeout_seconds)
+            finally:
+                del _unsent_questions[key]
+            connection = frame_connection(hub, sock, min(dialer.message_bytes_max, ANSWER_BYTES_MAX))
+            answer = _fetch_cluster_info(connection, dialer, address, group, timeout_seconds)
     except Exception as failed:
-        answered(None, confirm_error(hub, dialer, address, connection_error(address, failed)))
-    else:
-        answered(answer, None)
+        error = confirm_error(hub, dialer, address, connection_error(address, failed))
+    for callback in callbacks[1:]:
+        gevent.spawn(callback, answer, error)  # an exception of one client must not cost the others their answer
+    answered(answer, error)
 
 
 class _Unresponsive(TimeoutError):
@@ -169,11 +195,8 @@ def response_limit(seconds: float) -> gevent.Timeout:
 
 
 def _fetch_cluster_info(
-    hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float
+    connection: FrameConnection, dialer: Dialer, address: str, group: str, timeout_seconds: float
 ) -> pb.ClusterInfoRep:
-    connection = frame_connection(
-        hub, dialer.connect(hub, address, "", timeout_seconds), min(dialer.message_bytes_max, ANSWER_BYTES_MAX)
-    )
     try:
         hello = pb.CallerHelloReq(group=group, token=dialer.token).SerializeToString()
         with response_limit(timeout_seconds):
@@ -367,6 +390,7 @@ class FramedCallStream(CallStream):
         `answered` is called once. Safe in any thread; never blocks."""
         question = [answered]
         late = Unreachable(f"{self._peer}: no answer in time")
+        late.has_timed_out = True
         with self._lock:
             if self._error is not None or not self._answers_cluster_info:
                 return False
