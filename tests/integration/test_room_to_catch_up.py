@@ -107,13 +107,22 @@ class Site:
                 node.take_snapshot()
         wait_until("the logs are cut", lambda: all(node.status().log_base_index >= index for node in others))
 
+    def return_without_room(self) -> None:
+        """Let n3 return to a disk that is too small. A stop may leave a third snapshot, which would make room."""
+        self.miss_writes()
+        for surplus in sorted(self.disk.glob("data/snapshots/snapshot-" + "[0-9]" * 20))[:-2]:
+            surplus.unlink()
+        self.leave_free(12 * MB)
+        self.start("n3")
+        wait_until("it is refused", lambda: "has no room for the snapshot" in self.node("n3").status().explanation)
+
     def wait_until_caught_up(self) -> None:
         self.put(0)
         index = self.node("n1").status().commit_index
         wait_until("n3 has caught up", lambda: self.node("n3").status().last_applied >= index)
 
     def missing_bytes(self) -> int:
-        """Return the figure of n3, as soon as it stems from the present free space."""
+        """Return the figure of n3, for the present free space."""
         parts = self.node("n3").raft_node._runtime.parts
         wait_until("no snapshot is made", lambda: not parts.snapshot_manager.is_replacing)
         parts.disk.measure()
@@ -157,10 +166,7 @@ def test_node_returns_with_the_space_that_its_status_has_asked_for(site: Site) -
 @pytest.mark.extended
 def test_node_without_room_keeps_its_data_and_returns_once_space_is_added(site: Site) -> None:
     index = site.node("n3").status().last_applied
-    site.miss_writes()
-    site.leave_free(12 * MB)
-    site.start("n3")
-    wait_until("the fetch is refused", lambda: "has no room for the snapshot" in site.node("n3").status().explanation)
+    site.return_without_room()
     assert site.node("n3").status().last_log_index >= index
     assert shutil.disk_usage(site.disk).free > MB
     site.add_space(site.missing_bytes())
@@ -169,9 +175,6 @@ def test_node_without_room_keeps_its_data_and_returns_once_space_is_added(site: 
 
 @pytest.mark.extended
 def test_fetch_borrows_from_the_reserve(site: Site) -> None:
-    site.miss_writes()
-    site.leave_free(12 * MB)
-    site.start("n3")
-    wait_until("the fetch is refused", lambda: "has no room for the snapshot" in site.node("n3").status().explanation)
+    site.return_without_room()
     site.add_space(site.missing_bytes() - CONFIG.disk_reserve_bytes * 2 // 3)
     site.wait_until_caught_up()
