@@ -373,11 +373,11 @@ class Connection(SqliteConnection):
 
     def _keeps_lease_for(self, seconds: float) -> bool:
         hub = existing_hub()
-        if getcurrent() in self._turns:
+        if getcurrent() in self._turns or (getcurrent() is hub and self._is_running):
             return True
         may_be_shared = not self._is_for_one_thread or hub not in (None, getcurrent())
         may_expire = self._idle_seconds is not None and self._used_at + self._idle_seconds < monotonic() + seconds
-        return not may_be_shared and (self._is_running or not may_expire)
+        return not may_be_shared and not may_expire
 
     def _is_idle(self) -> bool:
         return self._idle_seconds is not None and monotonic() - self._idle_seconds > self._used_at

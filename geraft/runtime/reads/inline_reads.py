@@ -80,7 +80,7 @@ class InlineReader:
         only_as_leader: True if a follower forwards the call, and so does not need its own app.
         """
         parts = self._parts
-        if only_as_leader and parts.raft.leadership is None:
+        if not self._life.runs_here or (only_as_leader and parts.raft.leadership is None):
             return
         is_in_query = gevent.getcurrent() in self._reading
         if self.threads.ident == native_ident():
