@@ -26,7 +26,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
 from geraft.transport.protocol import failures, wire
 from geraft.transport.protocol.blocking_frames import BlockingFrames, NoFrame, interrupts_caller
-from geraft.transport.protocol.frames import HEAD, PREFACE, frame
+from geraft.transport.protocol.frames import HEAD, PREFACE, READ, frame
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.serving.unix_socket import connect_unix
 
@@ -148,8 +148,9 @@ class DirectReads:
         try:
             frames = connection.frames if now < connection.valid_until else self._renew(connection, deadline)
             frames.send(encoded, deadline)
-            frames.patience = self._is_alive, silence_seconds
-            kind, answer = frames.receive(self._message_bytes_max, now + timeout_seconds)
+            first_seconds = silence_seconds / 8  # nearly all answers arrive within this plain wait
+            frames.patience = self._is_alive, silence_seconds - first_seconds, now + timeout_seconds
+            kind, answer = frames.receive(self._message_bytes_max, now + first_seconds)
             failure = wire.parse(pb.Failure.FromString, answer) if kind == pb.ITEM_KIND_FAILURE else None
             is_complete = True
         except (OSError, BadMessage) as error:
@@ -157,6 +158,7 @@ class DirectReads:
                 raise
             self._paused_until = dict.fromkeys(Consistency, monotonic() + PAUSE_SECONDS)
             if isinstance(error, NoFrame):
+                connection.frames.patience = None
                 late = LateRead(connection.frames, self._message_bytes_max)
             return late
         finally:
@@ -201,16 +203,18 @@ class DirectReads:
 
 
 class _PatientFrames(BlockingFrames):
-    """Frames whose waits end before their deadline if the node shows no sign of life."""
+    """Frames whose waits continue after their deadline while the node shows signs of life."""
 
-    patience: tuple[IsAlive, float] | None = None
-    """The arguments is_alive and silence_seconds of wait_while_alive; None until the node has answered the hello."""
+    patience: tuple[IsAlive, float, float] | None = None
+    """The last three arguments of wait_while_alive for the present read; None for no further wait."""
 
     def _wait(self, event: int, deadline: float, timed_out: type[OSError] = OSError) -> None:
-        if self.patience is None:
-            super()._wait(event, deadline, timed_out)
-        elif not wait_while_alive(partial(self._is_ready, event), *self.patience, deadline):
-            super()._wait(event, monotonic(), timed_out)
+        try:
+            BlockingFrames._wait(self, event, deadline, NoFrame)
+        except NoFrame as late:
+            patience = self.patience if event == READ else None
+            if patience is None or not wait_while_alive(partial(self._is_ready, event), *patience):
+                raise timed_out(*late.args) from None
 
     def _is_ready(self, event: int, seconds: float) -> bool:
         try:
