@@ -163,7 +163,7 @@ def test_probes_share_a_running_read_and_its_result(monkeypatch: pytest.MonkeyPa
 
     with ThreadPoolExecutor(3) as pool:
         probes = [pool.submit(shared.failure_of, read) for _ in range(3)]
-        wait_until("two probes wait", lambda: deadlines and len(shared._flight._flight[1]) == 2)
+        wait_until("two probes wait", lambda: deadlines and len(shared._flight._flight.waiters) == 2)
         may_end.set()
         assert [probe.result() for probe in probes] == ["failure 1"] * 3
     assert shared.failure_of(read) == "failure 2"

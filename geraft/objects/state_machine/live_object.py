@@ -33,7 +33,7 @@ class LiveObject:
             raise ConfigError(f"{make!r} must make a ReplicatedObject, not a {type(state).__name__}")
         self.make = make
         self.lock: AbstractContextManager[Any] = lock
-        self.is_locked = lock.locked
+        self.is_locked: Callable[[], bool] = lock.locked
         self.variables: DeclaredVariables | None = None
         self.kind = kind = type(state)
         self.name = kind._geraft_name
