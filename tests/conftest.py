@@ -28,7 +28,7 @@ from gevent._hub_local import get_hub_if_exists
 from hypothesis import HealthCheck, settings
 from leftover_nodes import LeftoverNodes
 
-from geraft.common import logs
+from geraft.common import logs, this_process
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import wait_until
 from geraft.threads.stalls import stall_detector
@@ -159,6 +159,12 @@ def every_line_is_logged() -> None:
 def sqlite_reports_no_tracebacks() -> None:
     """Restore the default of sqlite3. An import of Datasette in an earlier test changes it for the whole process."""
     sqlite3.enable_callback_tracebacks(False)
+
+
+@pytest.fixture(autouse=True)
+def process_has_no_site() -> None:
+    """Forget the sites of earlier tests, which would delay the first vote of a node."""
+    this_process._has_loaded_site = False
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

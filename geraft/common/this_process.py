@@ -12,6 +12,14 @@ WORDS_MAX = 3
 CHARACTERS_MAX = 100
 COMMAND_PROGRAMS = ("manage.py", "django-admin", "django", "flask")
 SERVER_MODULES = ("gunicorn.arbiter", "uwsgi", "mod_wsgi", "uvicorn", "waitress", "daphne.cli", "hypercorn", "granian")
+MIGRATION_WORDS = ("migrate", "upgrade")
+"""The arguments with which Django, Alembic and the programs around them migrate a database."""
+COMMAND_SECONDS = 600.0
+"""How long a shell or a command must run to count as a service. Some services are management commands."""
+SITE_SCRIPT_SECONDS = 15.0
+"""The same time for any other program that loads a site. It may be a script, or a web server that is not known."""
+
+_has_loaded_site = False
 
 
 def describe_this_process() -> str:
@@ -30,8 +38,7 @@ def is_shell_or_command() -> bool:
     By convention the name of a service begins with "run" or ends with "worker".
     """
     program, *arguments = _command_line()
-    is_service = any(word.startswith("run") or word.endswith("worker") for word in arguments)
-    return hasattr(sys, "ps1") or (program in COMMAND_PROGRAMS and not is_service)
+    return hasattr(sys, "ps1") or (program in COMMAND_PROGRAMS and not _names_service(arguments))
 
 
 def is_web_server() -> bool:
@@ -39,6 +46,26 @@ def is_web_server() -> bool:
     program, *arguments = _command_line()
     is_for_development = program in COMMAND_PROGRAMS and not {"run", "runserver"}.isdisjoint(arguments)
     return is_for_development or any(name in sys.modules for name in SERVER_MODULES)
+
+
+def note_loaded_site() -> None:
+    """Record that this process has loaded a Django or Flask site."""
+    global _has_loaded_site
+    _has_loaded_site = True
+
+
+def seconds_until_lasting() -> float:
+    """Return how long this process must have used a node before it is expected to go on running."""
+    program, *arguments = _command_line()
+    is_service = _names_service(arguments)
+    migrates = any(word in MIGRATION_WORDS for word in sys.argv[1:])
+    if migrates or is_shell_or_command() or (program == "geraft" and not is_service):
+        return COMMAND_SECONDS
+    return SITE_SCRIPT_SECONDS if _has_loaded_site and not (is_service or is_web_server()) else 0.0
+
+
+def _names_service(arguments: list[str]) -> bool:
+    return any(word.startswith("run") or word.endswith("worker") for word in arguments)
 
 
 def _command_line() -> list[str]:

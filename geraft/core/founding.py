@@ -193,6 +193,12 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, i
         )
     if is_vacant and (not own.has_secret or (is_unused and newest.voter_ids <= own.listed.keys())):
         return Enter(cluster_id, newest, is_first=False)
+    if newest.voter_ids == {own.id}:
+        return Wait(
+            f"{own.id} is the only voter of cluster {cluster_id}, and had another store: start this node with the"
+            f" directory that it had; if that is lost for good, stop {via} and run geraft recover there",
+            via,
+        )
     if (member is None or own.has_secret) and not informed[via].leader_id:
         return Wait(
             f"cluster {cluster_id} needs a leader to admit this node: start its other members; if most of them are lost"

@@ -198,6 +198,7 @@ class AddServer:
     a new address, only its address changes.
     must_be_member: whether the request is refused unless the server is a member. A member sets this in requests about
     itself, because it may have been removed before the leader receives them.
+    partner_store_id: the store id of a member that becomes a voter in the same step as this server; "" for none.
     """
 
     id: str
@@ -205,6 +206,7 @@ class AddServer:
     store_id: str = ""
     learner: bool = False
     must_be_member: bool = False
+    partner_store_id: str = ""
 
 
 @frozen_dataclass
@@ -276,6 +278,9 @@ def configuration_after(configuration: Configuration, change: MembershipChange) 
                     voters[change.id] = member
                 else:
                     (voters if change.id in voters else learners)[change.id] = member
+            if change.partner_store_id:
+                partner = _require_store(configuration, change.partner_store_id)
+                voters[partner.id] = learners.pop(partner.id, partner)
         case RemoveServer():
             known = configuration.members.get(change.id)
             if change.replaced_by and (known is None or known.store_id == change.replaced_by):
@@ -309,6 +314,13 @@ def _require_member(configuration: Configuration, id: str) -> Member:
     if member is None:
         raise ChangeRefused(f"no member is called {id!r}: the members are {', '.join(sorted(configuration.members))}")
     return member
+
+
+def _require_store(configuration: Configuration, store_id: str) -> Member:
+    for member in configuration.members.values():
+        if member.store_id == store_id:
+            return member
+    raise ChangeRefused("the learner that was to become a voter in the same step has been removed")
 
 
 def _same_server(configuration: Configuration, known: Member, change: AddServer) -> Member:

@@ -28,6 +28,7 @@ class Standing:
     identity: the identity of its cluster; "" if it is not known yet.
     committed_index: the index of the latest configuration that is known to be committed.
     has_other_name: whether its cluster name differs from that of the asking server.
+    seeks_partner: whether it is a learner that wants its vote together with another learner.
     """
 
     cluster_id: str
@@ -42,6 +43,7 @@ class Standing:
     identity: str = ""
     committed_index: int = 0
     has_other_name: bool = False
+    seeks_partner: bool = False
 
     @property
     def birth(self) -> Birth | None:

@@ -120,7 +120,8 @@ def _absent_machines(
     for id in sorted(absent):
         detail = next(f"{source} names it" for source, ids in lists.items() if id in ids)
         if id in learners:
-            yield Fault(id, "it is only a learner", detail, f"start {id} if it is down, or run geraft promote {id}")
+            advice = f"start each listed machine. If all of them run and {id} stays a learner, run geraft promote {id}"
+            yield Fault(id, "it is only a learner", detail, advice)
         else:
             advice = (
                 "start each listed machine with the same list and secret, and check the firewalls in between. If a"

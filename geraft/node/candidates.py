@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
-from geraft.common.this_process import describe_this_process, is_shell_or_command, is_web_server
+from geraft.common.this_process import describe_this_process, is_shell_or_command, is_web_server, seconds_until_lasting
 from geraft.files import DIRECTORY_MODE, FILE_MODE, close_now, give_to_owner, open_file, pass_on, write_all
 from geraft.names import printable
 from geraft.storage.disk import DiskStorage
@@ -61,6 +61,7 @@ class Candidate(NamedTuple):
     script would soon return it.
     launch: the digest of the node process that the process would start, or that it is (see spawning.py); else "".
     users: for a node process, the tokens of the processes for which it goes on running.
+    lasting_after_seconds: the time after opened_at from which the process is expected to go on running.
     """
 
     token: str
@@ -77,6 +78,7 @@ class Candidate(NamedTuple):
     is_server: bool = False
     launch: str = ""
     users: Sequence[str] = ()
+    lasting_after_seconds: float = 0.0
 
     def methods(self) -> tuple[set[str], set[str]]:
         """Return two sets: the commands and the queries that the process supports.
@@ -138,7 +140,7 @@ class Candidacy:
         self._abilities = abilities
         token, process = f"{os.getpid()}-{os.urandom(4).hex()}", describe_this_process()
         self.is_of_command = is_shell_or_command() and any(abilities())  # other apps may not start a second node
-        self.own = Candidate(token, process, time.time(), launch=launch)
+        self.own = Candidate(token, process, time.time(), launch=launch, lasting_after_seconds=seconds_until_lasting())
         self.own = self.own._replace(is_command=self.is_of_command, is_server=is_web_server())
         self._guard = native_rlock()
         self._lock: FileLock | None = None
@@ -171,6 +173,13 @@ class Candidacy:
     def all(self) -> list[Candidate]:
         """Return the records of all running processes, and delete the records of processes that have ended."""
         return read_candidates(self._storage)
+
+    def has_lasting_user(self) -> bool:
+        """Return whether a process that is expected to go on running uses the node, which runs in this process."""
+        users = [one for one in self.all() if one.process != self.own.process]
+        if not self.own.launch:  # a node process ends with its users
+            users.append(self.own)
+        return any(max(time.time() - one.opened_at, 0.0) >= one.lasting_after_seconds for one in users)
 
     # While attached
 

@@ -501,6 +501,7 @@ class _NodeAccess(RouteSlot):
     def _start(self, node: RaftNode, timeout_seconds: float) -> None:
         set_aside_if_marked(self._opened._storage)
         node._runtime.parts.dispatcher.opened_node = self._opened
+        node._runtime.will_last = self.candidacy.has_lasting_user
         node._runtime.on_outdated = lambda error: self.threads.start(
             partial(self._rejoin, node, error), name="geraft rejoin"
         )

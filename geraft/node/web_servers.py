@@ -19,6 +19,7 @@ from typing import Any
 
 from geraft.common.kept_sources import keep_sources
 from geraft.common.logs import Logger
+from geraft.common.this_process import note_loaded_site
 from geraft.node.gunicorn_master import NO_EARLY_START, find_worker, worker_has
 
 log = Logger(__name__)
@@ -40,6 +41,7 @@ def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[]
     the site calls finish_loading().
     """
     keep_sources()  # any process of a site may first open its node after an upgrade
+    note_loaded_site()
     frames = _callers()
     packages = {_package_of(frame) for frame in frames}
     start = _in_turn(load_rest, partial(_start, open_node))

@@ -2909,6 +2909,7 @@ class AddServerReq(_message.Message):
     FORWARDED_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     MUST_BE_MEMBER_FIELD_NUMBER: _builtins.int
+    PARTNER_STORE_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     address: _builtins.str
     store_id: _builtins.str
@@ -2925,6 +2926,8 @@ class AddServerReq(_message.Message):
     """Set by a member that asks for its promotion or reports a new address: the leader refuses the request if the
     server was removed meanwhile. Releases before 0.6.0 ignore this field.
     """
+    partner_store_id: _builtins.str
+    """Store id of a member that becomes a voter in the same step; else empty. Releases before 0.7.0 ignore this field."""
     def __init__(
         self,
         *,
@@ -2936,10 +2939,11 @@ class AddServerReq(_message.Message):
         forwarded: _builtins.bool = ...,
         cluster_id: _builtins.str = ...,
         must_be_member: _builtins.bool = ...,
+        partner_store_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "forwarded", b"forwarded", "id", b"id", "learner", b"learner", "must_be_member", b"must_be_member", "store_id", b"store_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "forwarded", b"forwarded", "id", b"id", "learner", b"learner", "must_be_member", b"must_be_member", "partner_store_id", b"partner_store_id", "store_id", b"store_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3117,6 +3121,7 @@ class ClusterInfoRep(_message.Message):
     RUN_ID_FIELD_NUMBER: _builtins.int
     COMMITTED_CONFIGURATION_INDEX_FIELD_NUMBER: _builtins.int
     LEADERLESS_SECONDS_FIELD_NUMBER: _builtins.int
+    SEEKS_PARTNER_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
@@ -3139,6 +3144,8 @@ class ClusterInfoRep(_message.Message):
     """The index of the latest configuration that is known to be committed; 0 before release 0.4.0."""
     leaderless_seconds: _builtins.float
     """For how long the node has been running without a leader; 0 if it has one, and before release 0.5.0."""
+    seeks_partner: _builtins.bool
+    """The node is a learner that wants its vote together with another learner; false before release 0.7.0."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property
@@ -3163,10 +3170,11 @@ class ClusterInfoRep(_message.Message):
         run_id: _builtins.str = ...,
         committed_configuration_index: _builtins.int = ...,
         leaderless_seconds: _builtins.float = ...,
+        seeks_partner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "seeks_partner", b"seeks_partner", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,8 +34,9 @@ from geraft.runtime.startup.replay import replay_log
 from geraft.runtime.startup.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.runtime.startup.standing_watch import StandingWatch
+from geraft.runtime.startup.vote_deferral import VoteDeferral
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.storage.newcomer_mark import LearnerMark, NewcomerMark
+from geraft.storage.newcomer_mark import DeferralMark, LearnerMark, NewcomerMark
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import monotonic, native_ident
@@ -70,6 +71,7 @@ class NodeRuntime:
     ticker: Ticker
     _mark: NewcomerMark
     _is_newcomer: bool
+    _deferral: VoteDeferral
 
     def __init__(
         self,
@@ -117,6 +119,8 @@ class NodeRuntime:
         self._standing = StandingWatch(spec, parts, self.report.run_id, self._seeds)
         self.on_outdated: Callable[[StoreOutdated], None] = self.failed
         """Called on the hub if the running node finds its store outdated, and can join again without it."""
+        self.will_last: Callable[[], bool] = lambda: True
+        """Returns False while the node runs only for processes that are expected to end soon. It may block."""
 
     def _seeds(self) -> SeedClient:
         return SeedClient(self.hub, self.tuner.config, self.spec.dial, self.spec.group, self.spec.tls)
@@ -178,7 +182,7 @@ class NodeRuntime:
         if admission.must_request_admission:
             admission.request_membership(start.deadline)
         if self.spec.bootstrap is None:
-            hub.spawn(admission.complete_membership, self._mark)
+            hub.spawn(admission.complete_membership, self._mark, self._deferral)
 
     def _release(self, hub: HubThread, timeout_seconds: float) -> None:
         """Release the node's claim on the short switch interval, and the hub unless it belongs to a host."""
@@ -204,8 +208,14 @@ class NodeRuntime:
         if admission.must_request_admission:
             writer.run(self._mark.set, start.left(), too_long)
         self._is_newcomer = admission.must_request_admission or writer.run(self._mark.is_set, start.left(), too_long)
-        if state.configurations and not self._is_newcomer:  # the members in a newcomer's log may be long gone
-            check_member_list(spec, state)
+        deferral_mark = DeferralMark(parts.storage, state.identity.store_id)
+        was_deferred = self._is_newcomer and writer.run(deferral_mark.is_set, start.left(), too_long)
+        self._deferral = VoteDeferral(
+            spec, parts, deferral_mark, self._seeds, was_deferred=was_deferred, will_last=self.will_last
+        )
+        # Until a newcomer has caught up, the members in its log may be long gone.
+        if state.configurations and (was_deferred or not self._is_newcomer):
+            check_member_list(spec, state, awaits_vote=was_deferred)
         if spec.join:
             mark = LearnerMark(parts.storage, state.identity.store_id)
             writer.run(partial(admission.note_learner_setting, mark), start.left(), too_long)
@@ -333,7 +343,7 @@ class NodeRuntime:
         """Found or join a cluster by the list of members, then become a voter. Runs in its own greenlet."""
         entry.run()
         self.transport.set_peers(self.parts.raft.peers.addresses)
-        self.hub.spawn(self._admission.complete_membership, self._mark)
+        self.hub.spawn(self._admission.complete_membership, self._mark, self._deferral)
 
     def _watch_standing(self) -> None:
         """End the node once other servers show that it must not run. Runs in its own greenlet."""

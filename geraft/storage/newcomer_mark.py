@@ -56,3 +56,9 @@ class LearnerMark(NewcomerMark):
     """Records that the node has run with the setting `learner`. A start without that setting then requests the vote."""
 
     _suffix = ".learner"
+
+
+class DeferralMark(NewcomerMark):
+    """Records that a newcomer has caught up, and has put off the request for its vote."""
+
+    _suffix = ".deferred"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from geraft.storage.base import LOG_NAMES
 
-STORE_SUFFIXES = (".lock", ".identity", ".joining", ".learner", ".spared", "-wal", "-shm")
+STORE_SUFFIXES = (".lock", ".identity", ".joining", ".learner", ".deferred", ".spared", "-wal", "-shm")
 """Suffixes that are added to the path of a log to name the other files of its store."""
 TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".lease.sock", ".clock", ".commit", ".processes")
 """Suffixes of further files beside a log, which hold none of its data."""

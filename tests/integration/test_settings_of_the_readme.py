@@ -8,9 +8,11 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -150,6 +152,61 @@ def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machin
         assert wait_until("a spare machine answers", lambda one=machine: one.get("/names"), 60) == "alone deployed"
         assert [machine.get(f"/media/{name}.txt") for name in ("alone", "deployed")] == ["alone", "deployed"]
     assert spares[0].get("/add/survived") == "/media/survived.txt"
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    "role", [pytest.param("spawn", marks=pytest.mark.slow), pytest.param("", marks=pytest.mark.extended)]
+)
+def test_no_visitor_gets_an_error_while_the_site_grows(tmp_path: Path, machines: list[Machine], role: str) -> None:
+    first, second, third = machines
+    write_project(release := tmp_path / "release")
+    with (release / "shop" / "settings.py").open("a") as file:
+        file.write(f"GERAFT['ROLE'] = {role!r}\n")
+    assert first.manage(release, "migrate").returncode == 0
+    secret = first.manage(release, "geraft", "secret").stdout.strip()
+    listed = ",".join(f"{one.id}={one.address}" for one in machines)
+    for machine in machines:
+        machine.variables |= {"GERAFT_SECRET": secret, "GERAFT_MEMBERS": listed}
+    first.start(release)
+    first.wait_until_ready()
+    answers: list[str] = []
+    has_grown = threading.Event()
+
+    def visit() -> None:
+        while not has_grown.wait(0.05):
+            answers.append(first.get(f"/add/visit{len(answers)}"))
+
+    def pause() -> None:
+        count = len(answers)
+        wait_until("further visits", lambda: len(answers) > count + 10 or not all(answers), 90)
+        assert all(answers)
+
+    with ThreadPoolExecutor() as pool:
+        visitor = pool.submit(visit)
+        try:
+            for done in pool.map(lambda one: one.manage(release, "migrate"), (second, third)):
+                assert done.returncode == 0, done.stderr
+            wait_until("the nodes of the commands end", lambda: not second.node() and not third.node(), 90)
+            pause()
+            second.start(release)
+            second.wait_until_ready()
+            check = first.manage(release, "geraft", "status", "--check")
+            assert check.returncode == 1 and "does not survive the loss of n1" in check.stderr
+            second.stop()
+            pause()
+            for machine in (second, third):
+                machine.start(release)
+                machine.wait_until_ready()
+                pause()
+            survives = partial(first.manage, release, "geraft", "status", "--check", "--must-survive")
+            wait_until("the check passes", lambda: survives().returncode == 0, 120)
+        finally:
+            has_grown.set()
+        visitor.result()
+    assert all(answers)
+    first.kill()
+    assert len(wait_until("the third machine answers", lambda: third.get("/names"), 60).split()) == len(answers)
 
 
 @pytest.mark.extended

@@ -20,7 +20,6 @@ from geraft.errors import ConfigError, JoinRefused, MembershipRefused
 from geraft.runtime.startup import joining
 from geraft.runtime.startup.joining import ClusterJoin
 from geraft.runtime.startup.lifecycle import Lifecycle
-from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.testing.cluster import free_addresses
 from geraft.threads.waiters import sleep
 from geraft.transport.clients.seeds import SeedClient
@@ -140,8 +139,8 @@ def ended_joins(monkeypatch: pytest.MonkeyPatch) -> list[ClusterJoin]:
     ended: list[ClusterJoin] = []
     complete_membership = ClusterJoin.complete_membership
 
-    def noting(join: ClusterJoin, mark: NewcomerMark) -> None:
-        complete_membership(join, mark)
+    def noting(join: ClusterJoin, *arguments: Any) -> None:
+        complete_membership(join, *arguments)
         ended.append(join)
 
     monkeypatch.setattr(ClusterJoin, "complete_membership", noting)
@@ -256,7 +255,7 @@ def test_demoted_node_stays_a_ready_learner_after_a_restart_with_a_compacted_log
 def test_interrupted_join_ends_with_a_vote(leader: RaftNode, tmp_path: Path, has_path: bool) -> None:
     start = Rejoiner(leader, tmp_path if has_path else None)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ClusterJoin, "complete_membership", lambda join, mark: None)
+        patch.setattr(ClusterJoin, "complete_membership", lambda join, *_: None)
         with start() as n2:
             wait_until(lambda: n2.status().membership == "learner")
             if has_path:
@@ -295,7 +294,7 @@ def test_node_that_has_missed_its_promotion_and_demotion_stays_a_learner(
     with RaftNode(app, MemoryStorage(), id="n3", listen=free_addresses(1)[0], join=[leader.address], config=BRISK):
         wait_until(lambda: ended_joins and voters(leader) == {"n1", "n3"})
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(ClusterJoin, "complete_membership", lambda join, mark: None)
+            patch.setattr(ClusterJoin, "complete_membership", lambda join, *_: None)
             with start() as n2:
                 compact(leader, n2)
                 send = Transport.send

@@ -107,7 +107,7 @@ MUTATIONS = (
     Mutation(
         "a node is ready without its vote",
         "runtime/reports/readiness.py",
-        "        if reason := self.vote_error:",
+        "        if (reason := self.vote_error) and reason != self.vote_deferral:",
         '        if reason := "":',
         "loses the majority",
         0,

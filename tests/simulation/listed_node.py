@@ -43,6 +43,8 @@ from geraft.runtime.startup.listed_entry import ListedEntry
 from geraft.runtime.startup.member_list import check_member_list, is_undecided, prepare_store
 from geraft.runtime.startup.settings import NodeSpec
 from geraft.runtime.startup.standing_watch import StandingWatch
+from geraft.runtime.startup.vote_deferral import VoteDeferral
+from geraft.storage.newcomer_mark import DeferralMark
 from geraft.transport.members.member_support import MemberSupport
 
 if TYPE_CHECKING:
@@ -197,7 +199,9 @@ class Node:
     def _enter(self) -> None:
         ListedEntry(self.spec, self, self.directory, self._seeds, lambda addresses: None).run()
         life = SimpleNamespace(phase=Phase.RUNNING, hub=self, address=self.address, put=lambda request: None)
-        ClusterJoin(self.spec, self, life, lambda: self._seeds).complete_membership(self.directory)
+        mark = DeferralMark(self.storage, self.identity.store_id)
+        deferral = VoteDeferral(self.spec, self, mark, lambda: self._seeds, was_deferred=False, will_last=lambda: True)
+        ClusterJoin(self.spec, self, life, lambda: self._seeds).complete_membership(self.directory, deferral)
 
     def request(self, change: MembershipChange, *_: object) -> ChangeRequest:
         return ChangeRequest(self, change)
@@ -232,6 +236,7 @@ class Node:
             run_id=self.run_id,
             identity=(raft.configuration.birth_in(cluster_id) or self.applier.cluster_state).identity,
             committed_index=committed_configuration_index(raft),
+            seeks_partner=self.entry.seeks_partner,
         )
 
     # Connections ------------------------------------------------------------------------------------------------------

@@ -5,7 +5,8 @@ cause here. The causes cover what a read can't show, such as a missing vote, and
 and groups, which make no read.
 
 A rolling deploy stops the next member as soon as this one is ready. So a node is ready only after the leader has
-confirmed its store, and only with the vote that it is meant to have (docs/hazards.md, rule 21).
+confirmed its store, and only with the vote that it is meant to have (docs/hazards.md, rule 21). The exception
+is a node that has put off the request for its vote, as a deploy starts the third machine only after the second.
 
 Heartbeats use connections that the leader has opened, so they do not show that a follower can forward calls. Each
 follower therefore keeps its own connection to the leader. Without that connection the follower is not ready, and its
@@ -52,6 +53,8 @@ class Readiness:
         self._has_caught_up = False  # stays true, so that an election does not make all followers unready at once
         self.is_meant_to_vote = False
         """Whether the node has joined in order to become a voter, and has not been one yet."""
+        self.vote_deferral = ""
+        """Why such a node has put off the request for its vote; "" if it has not. It stays ready during the request."""
         self._reported: str | None = None
         self._checked_at = -math.inf
         self._commit_index = 0  # at the last check
@@ -66,15 +69,18 @@ class Readiness:
         raft = self._raft
         if raft.lost_data:
             return "this node has lost data that it had acknowledged, and has no vote"
-        if self.is_meant_to_vote and raft.standing.is_newcomer and not self._was_promoted():
+        lacks_vote = self.is_meant_to_vote and raft.standing.is_newcomer and not self._was_promoted()
+        if lacks_vote and not self.vote_deferral:
             return "this node is joining, and has no vote yet"
         if raft.leader_id and not raft.standing.is_counted:
             return "the leader has not confirmed the store of this node"
-        return ""
+        return self.vote_deferral if lacks_vote else ""
 
     def _was_promoted(self) -> bool:
         raft = self._raft
-        if raft.commit_index >= raft.standing.catch_up_index and raft.was_promoted_by(raft.commit_index):
+        # A joint configuration still needs the old voters, so a deploy must not stop one of them yet.
+        is_settled = raft.commit_index >= raft.standing.catch_up_index and not raft.configuration.outgoing
+        if is_settled and raft.was_promoted_by(raft.commit_index):
             self.is_meant_to_vote = False
         return not self.is_meant_to_vote
 
@@ -101,7 +107,7 @@ class Readiness:
         applied_index = max(raft.last_applied, self._applier.done_index)
         if raft.snapshots.fetched is not None or applied_index < raft.app.installed_index:
             return "this node installs a snapshot"
-        if reason := self.vote_error:
+        if (reason := self.vote_error) and reason != self.vote_deferral:
             return reason
         if not self._has_caught_up:
             if applied_index < raft.standing.catch_up_index:

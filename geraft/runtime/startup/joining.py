@@ -29,6 +29,7 @@ from geraft.replicated.encoding import decode_configuration
 from geraft.runtime.startup.lifecycle import Lifecycle, Phase
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.settings import NodeSpec
+from geraft.runtime.startup.vote_deferral import VoteDeferral
 from geraft.storage.base import Identity, StoredState
 from geraft.storage.newcomer_mark import LearnerMark, NewcomerMark
 from geraft.threads.native import monotonic
@@ -46,6 +47,7 @@ SETTLE_SECONDS = 300.0
 """Time limit for one request to become a voter, which includes catching up. After that the request is repeated."""
 SETTLE_PAUSE_SECONDS = 2.0
 CATCH_UP_POLL_SECONDS = 0.05
+DEFERRAL_POLL_SECONDS = 0.5
 UNSETTLED_SECONDS = 15.0
 """How long a join may stay incomplete before that is logged. An election or another membership change can cause such
 a delay."""
@@ -173,7 +175,7 @@ class ClusterJoin:
                 )
             sleep(0.05)
 
-    def complete_membership(self, mark: NewcomerMark) -> None:
+    def complete_membership(self, mark: NewcomerMark, deferral: VoteDeferral) -> None:
         """Report a changed address to the cluster, and request promotion if this node is meant to be a voter.
 
         Runs in its own greenlet and retries until both are done. Then it removes the mark in the store that identifies
@@ -186,6 +188,7 @@ class ClusterJoin:
         while self._life.phase is Phase.RUNNING and self._life.hub is not None:
             raft = self._parts.raft
             member = raft.configuration.members.get(self._id)
+            partner: str | None = None
             try:
                 is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
                 is_voter = self._id in raft.configuration.voter_ids
@@ -196,15 +199,20 @@ class ClusterJoin:
                     sleep(SETTLE_PAUSE_SECONDS)
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._report_address(member)
-                elif raft.commit_index < needed_index or lacks_granted_vote:
+                elif raft.commit_index < needed_index or lacks_granted_vote or raft.configuration.outgoing:
                     sleep(CATCH_UP_POLL_SECONDS)
                 elif promoted_after is None and self._awaits_first_vote():
                     if may_be_outdated:
                         needed_index, may_be_outdated = self._ask_current_index(), False
                         continue
                     asked_at = raft.log.configuration_index
+                    partner = deferral.find_partner()
+                    if partner is None:
+                        sleep(DEFERRAL_POLL_SECONDS)
+                    if partner is None or asked_at != raft.log.configuration_index:
+                        continue
                     address = member.address if member is not None else self._spec.advertise or self._life.address
-                    change = self._own_change(address, learner=False)
+                    change = replace(self._own_change(address, learner=False), partner_store_id=partner)
                     admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
                     self._life.put(admin_request)
                     admin_request.result(
@@ -213,15 +221,16 @@ class ClusterJoin:
                     promoted_after = asked_at
                 else:
                     self._parts.readiness.is_meant_to_vote = False
+                    deferral.end()
                     if raft.standing.is_newcomer:
                         self._parts.log_writer.queue.put(mark.clear)
                     if self._outdated_mark is not None:
                         self._parts.log_writer.queue.put(self._outdated_mark.clear)
                     return
-            except MembershipRefused as error:
-                log.error("%s: %s", self._spec.label, error)
-                return
             except GeraftError as error:
+                if isinstance(error, MembershipRefused) and not partner:  # otherwise the partner may be the cause
+                    log.error("%s: %s", self._spec.label, error)
+                    return
                 if str(error) != said and self._life.phase is Phase.RUNNING and monotonic() > patience_ends:
                     said = str(error)
                     log.warning("%s is not a full member of the cluster yet: %s", self._spec.label, error)

@@ -135,11 +135,13 @@ TRIES = 4
 there."""
 
 
-def check_member_list(spec: NodeSpec, state: StoredState) -> None:
+def check_member_list(spec: NodeSpec, state: StoredState, *, awaits_vote: bool = False) -> None:
     """Reject a list of members that can't be meant for the cluster of the store. Raises BootstrapRefused.
 
     A list is rejected if the cluster name differs. It is also rejected if it neither contains all known voters nor
     shares a majority with the known members. For an accepted list, logs how it differs from the known members.
+
+    awaits_vote: whether the node is a learner that will become a voter. It then counts as one for the majority.
     """
     listed, identity = spec.bootstrap, state.identity
     if listed is None or identity is None:
@@ -159,7 +161,8 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
             ' See "The member list or the cluster name has changed" in docs/troubleshooting.md'
         )
     common = listed.keys() & known.members.keys()
-    if not known.voter_ids <= common and 2 * len(common) <= max(len(listed), len(known.voters)):
+    voters = known.incoming_ids | {spec.id} if awaits_vote else known.incoming_ids
+    if not known.voter_ids <= common and 2 * len(common) <= max(len(listed), len(voters)):
         raise BootstrapRefused(
             f"the store already holds the state of cluster {identity.cluster_id}, whose members are"
             f" {_as_text({id: each.address for id, each in known.members.items()})}; the list given,"

@@ -67,8 +67,10 @@ class StandingWatch:
 
         Call this before the node accepts calls. Raises BootstrapRefused and StoreOutdated.
         """
-        has_moved = standing.has_moved(self._parts.raft, self._listed, advertise)
-        if (self._may_have_rival() or has_moved) and (error := self._objection(advertise)):
+        raft = self._parts.raft
+        has_moved = standing.has_moved(raft, self._listed, advertise)
+        may_be_superseded = raft.is_only_voter and raft.peer_ids and not self._spec.group  # by a recovered learner
+        if (self._may_have_rival() or has_moved or may_be_superseded) and (error := self._objection(advertise)):
             raise error
 
     def wait_for_objection(self, advertise: str) -> GeraftError | None:

@@ -40,6 +40,7 @@ def encode_admin_request(admin_request: AdminRequest, *, forwarded: bool, cluste
                 store_id=add.store_id,
                 learner=add.learner,
                 must_be_member=add.must_be_member,
+                partner_store_id=add.partner_store_id,
                 cluster_id=cluster_id,
                 **limits,
             )
@@ -75,6 +76,7 @@ def decode_add(record: pb.AddServerReq, deadline: float) -> MembershipRequest:
         store_id=_checked_name(record.store_id),
         learner=record.learner,
         must_be_member=record.must_be_member,
+        partner_store_id=_checked_name(record.partner_store_id),
     )
     return MembershipRequest(change, deadline, forwarded=record.forwarded)
 

@@ -77,6 +77,8 @@ def describe_admin_request(admin_request: AdminRequest) -> str:
         return f"had {admin_request.target or 'another member'} lead"
     assert isinstance(admin_request, MembershipRequest), "there are no other admin requests"
     match admin_request.change:
+        case AddServer(id=id, partner_store_id=partner) if partner:
+            return f"made {id} a voter, together with the member whose store is {partner}"
         case AddServer(id=id, address=address, learner=learner):
             return f"added {id} at {address}" + (" as a learner" if learner else "")
         case RemoveServer(id=id):
