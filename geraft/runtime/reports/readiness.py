@@ -79,8 +79,9 @@ class Readiness:
     def _was_promoted(self) -> bool:
         raft = self._raft
         # A joint configuration still needs the old voters, so a deploy must not stop one of them yet.
-        is_settled = raft.commit_index >= raft.standing.catch_up_index and not raft.configuration.outgoing
-        if is_settled and raft.was_promoted_by(raft.commit_index):
+        is_joint = bool(raft.configuration.outgoing)
+        is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
+        if is_current and not is_joint and raft.was_promoted_by(raft.commit_index):
             self.is_meant_to_vote = False
         return not self.is_meant_to_vote
 

@@ -67,7 +67,7 @@ class VoteDeferral:
         if voters > 1:
             return ""
         partner = self._ask_learners()
-        if partner is None:
+        if partner is None and len(parts.raft.configuration.voters) == 1:  # the partner may have been quicker
             self._defer(NO_PARTNER)
         return partner
 
