@@ -44,7 +44,6 @@ from geraft.runtime.startup.member_list import check_member_list, is_undecided, 
 from geraft.runtime.startup.settings import NodeSpec
 from geraft.runtime.startup.standing_watch import StandingWatch
 from geraft.runtime.startup.vote_deferral import VoteDeferral
-from geraft.storage.newcomer_mark import DeferralMark
 from geraft.transport.members.member_support import MemberSupport
 
 if TYPE_CHECKING:
@@ -199,7 +198,7 @@ class Node:
     def _enter(self) -> None:
         ListedEntry(self.spec, self, self.directory, self._seeds, lambda addresses: None).run()
         life = SimpleNamespace(phase=Phase.RUNNING, hub=self, address=self.address, put=lambda request: None)
-        mark = DeferralMark(self.storage, self.identity.store_id)
+        mark = SimpleNamespace(set=lambda: None, clear=lambda: None)  # only a start without a list reads it
         deferral = VoteDeferral(self.spec, self, mark, lambda: self._seeds, was_deferred=False, will_last=lambda: True)
         ClusterJoin(self.spec, self, life, lambda: self._seeds).complete_membership(self.directory, deferral)
 
