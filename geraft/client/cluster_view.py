@@ -13,6 +13,7 @@ from geraft.errors import (
 from geraft.names import checked_addresses, is_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
+from geraft.transport.protocol.name_keeper import NameKeeper
 from geraft.threads.reentry import sections
 
 FULL_SECONDS = 3.0
@@ -54,6 +55,12 @@ class ClusterView:
         self.unreachable_since: dict[str, float] = {}
         self.full_until: dict[str, float] = {}
         """For each server that has reached its limit of clients, the time until which it is avoided."""
+        self._names = NameKeeper(logs_unknown=False)
+        self._names.keep(self._seeds)
+
+    def close(self) -> None:
+        """Stop resolving the host names of the servers."""
+        self._names.close()
 
     @property
     def servers(self) -> tuple[str, ...]:
@@ -78,6 +85,7 @@ class ClusterView:
             if members and answer.term >= self._members_term:  # a removed server may have an outdated list
                 self.members = members
                 self._members_term = answer.term
+                self._names.keep(self.servers)
             if answer.term < self._leader_term:
                 return
             if not leader and self.leader == address:

@@ -74,6 +74,7 @@ class Gateway:
 
     def close(self) -> None:
         """Close all connections, which also ends waiting calls and the polls. Repeated calls have no effect."""
+        self.view.close()
         self.connections.close()
 
     def route(self, deadline: float) -> tuple[ServerConnection, bool]:

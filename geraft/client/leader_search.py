@@ -30,6 +30,7 @@ from geraft.threads.reentry import Runner, sections
 from geraft.threads.waiters import Waiter, finish, sleep
 from geraft.transport.clients.seeds import shows_leader
 from geraft.transport.protocol.dialer import TURN_SECONDS
+from geraft.transport.protocol.resolver import lookup_failure
 
 FIRST_PROBE_SECONDS = 0.1
 """Time for which a new client waits for all seeds although one has named a leader. Another seed may answer with a later
@@ -93,8 +94,11 @@ class LeaderProbe:
         count = len(self.answers)
         answering = f"{count} of {len(self.asked)} servers {'answers' if count == 1 else 'answer'}"
         silent = [address for address in self.asked if address not in self.answers]
-        reasons = "; ".join(str(self.errors.get(address, f"{address}: no answer yet")) for address in silent[:3])
+        reasons = "; ".join(map(self._reason_of, silent[:3]))
         return f"{answering} ({reasons})" if reasons else answering
+
+    def _reason_of(self, address: str) -> str:
+        return str(self.errors.get(address) or f"{address}: {lookup_failure(address) or 'no answer yet'}")
 
     def no_answer_error(self) -> GeraftError:
         """Return the error for a probe without answers.

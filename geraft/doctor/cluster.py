@@ -11,7 +11,10 @@ from geraft.config import Setting
 from geraft.doctor import clocks
 from geraft.doctor.faults import Fault, faults_in
 from geraft.doctor.findings import Finding, with_unit
+from geraft.names import has_host_name
+from geraft.transport.protocol.resolver import lookup_failure
 
+LOOKUP_ADVICE = "check the host name, and the name server of this machine"
 APPLY_LAG_MAX = 10_000
 """Maximum number of committed entries that a healthy member has not applied yet."""
 FEED_LAG_MAX = 1_000_000
@@ -56,14 +59,18 @@ def check(members: Sequence[MemberReport], faults: Sequence[Fault] | None = None
     up = [member for member in members if member.answers]
     if not up:
         reasons = "; ".join(f"{member.status['address']}: {member.error}" for member in members)
-        yield Finding("cluster", f"no member answers ({reasons})", "start them, and check the firewalls in between")
+        is_unresolved = any(lookup_failure(member.status["address"]) for member in members)
+        advice = LOOKUP_ADVICE if is_unresolved else "start them, and check the firewalls in between"
+        yield Finding("cluster", f"no member answers ({reasons})", advice)
         return
     for member in members:
         if not member.answers and "other_cluster" not in member.status:
             yield Finding(
                 member.id,
                 f"it does not answer at {member.status['address']}: {member.error}",
-                "start it, and check the firewalls in between; if it is lost for good, use geraft remove-server",
+                LOOKUP_ADVICE
+                if lookup_failure(member.status["address"])
+                else "start it, and check the firewalls in between; if it is lost for good, use geraft remove-server",
             )
     for fault in faults_in([member.status for member in members]) if faults is None else faults:
         yield Finding(fault.about, fault.message, fault.advice)
@@ -100,10 +107,11 @@ def _leader(up: Sequence[MemberReport]) -> Iterator[Finding]:
     answering = {member.id for member in up}
     for peer in peers:
         if not peer["connected"] and peer["id"] in answering and not peer["refusal"]:  # a refusal is a fault
+            reason = f": {leader.unreached[peer['id']]}" if peer["id"] in leader.unreached else ""
             yield Finding(
                 peer["id"],
-                f"it answers this command, but the leader {leader.id} can't connect to it at {peer['address']}",
-                f"check the firewalls between the two, and whether {leader.id} can resolve that address",
+                f"it answers this command, but the leader {leader.id} can't connect to it at {peer['address']}{reason}",
+                f"check whether {leader.id} can resolve that address, and then the firewalls between the two",
             )
 
 
@@ -114,13 +122,16 @@ def _ports(up: Sequence[MemberReport]) -> Iterator[Finding]:
     """
     leader = next((member for member in up if member.status["role"] == "leader"), None)
     reported = {peer["id"] for peer in leader.status["peers"] if not peer["connected"]} if leader else set()
+    named = {member.id for member in up if has_host_name(member.status["address"])}
     for member in up:
         for id in sorted(member.unreached.keys() & {one.id for one in up}):
             if not (member is leader and id in reported):
+                lookup_advice = f"if the lookup fails, repair the name server of {member.id}; otherwise "
+                port_advice = f"open the port of {id} to it in the firewalls: one of them may become the leader"
                 yield Finding(
                     member.id,
                     f"it can't reach {id}, which answers this command: {member.unreached[id]}",
-                    f"open the port of {id} to it in the firewalls: one of them may become the leader",
+                    lookup_advice + port_advice if id in named else port_advice,
                 )
 
 

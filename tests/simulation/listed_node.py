@@ -181,7 +181,7 @@ class Node:
         )
         self.readiness = Readiness(
             driver,
-            SimpleNamespace(keep_connected=self.links.__contains__),
+            SimpleNamespace(keep_connected=self.links.__contains__, is_unresolved=lambda peer: False),
             SimpleNamespace(state_error="", apply_error=""),
             self.applier,
             lambda reason: None,

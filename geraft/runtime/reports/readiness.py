@@ -169,7 +169,9 @@ class Readiness:
         if raft.leadership is None and watch.detector.suspects(raft.now) and raft.now >= watch.patient_until_seconds:
             return f"the leader {raft.leader_id} is silent"  # a learner keeps its leader, as it never campaigns
         if self._unreachable_seconds >= time_limits.member_unreachable_seconds:
-            return f"this node can't connect to the leader {raft.leader_id} to forward calls: check its firewall"
+            is_unresolved = self._transport.is_unresolved(raft.leader_id)
+            hint = "its host name can't be resolved" if is_unresolved else "check its firewall"
+            return f"this node can't connect to the leader {raft.leader_id} to forward calls: {hint}"
         if self._uncommitted_seconds >= time_limits.member_commit_seconds:
             return "entries are not being committed"
         return ""

@@ -8,10 +8,10 @@ import socket
 from _socket import socket as native_socket
 from collections.abc import Sequence
 from ipaddress import ip_address
-from typing import Any
 
 from geraft.errors import AddressInUse, ConfigError
 from geraft.names import join_address, split_address
+from geraft.transport.protocol.resolver import family_of, resolve
 
 
 def check_address_free(address: str, *, guarded: bool = True) -> None:
@@ -73,17 +73,18 @@ def _bound(address: str, backlog: int) -> list[native_socket]:
     unless backlog is 0."""
     host, port = split_address(address)
     try:
-        found: Any = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        found = resolve(address)  # a worker may take the node over while the name server is down
     except OSError as error:
         raise ConfigError(f"can't listen on {address}: {error}") from None
     everywhere = host in ("::", "0.0.0.0") and socket.has_dualstack_ipv6()
     if everywhere:  # either means all addresses of both families, as in gRPC
-        found = [(socket.AF_INET6, socket.SOCK_STREAM, 0, "", ("::", port))]
+        found = [("::", port, 0, 0)]
     bound: list[native_socket] = []
     try:
-        for family, kind, protocol, _, where in found:
+        for where in found:
+            family = family_of(where)
             try:
-                made = native_socket(family, kind, protocol)
+                made = native_socket(family, socket.SOCK_STREAM)
             except OSError:
                 continue  # this machine lacks the address family
             bound.append(made)
