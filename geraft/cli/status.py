@@ -102,6 +102,10 @@ def status(
     if all("error" in node for node in nodes):
         raise Failed(explain_silence(nodes))
     if check and not any(map(_leads_a_quorum, nodes)):
+        followed = {node["leader_id"] for node in nodes if "error" not in node and not node["not_ready_reason"]}
+        for node in nodes:
+            if "error" in node and node["id"] and node["id"] in followed:
+                raise Failed(one_line(f"this command can't reach {node['id']}, which others follow: {node['error']}"))
         raise Failed("no leader has a quorum: the cluster accepts no writes")
     if faults:
         advice = dict.fromkeys(fault.advice for fault in faults)

@@ -13,8 +13,8 @@ from geraft.errors import (
 from geraft.names import checked_addresses, is_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
-from geraft.transport.protocol.name_keeper import NameKeeper
 from geraft.threads.reentry import sections
+from geraft.transport.protocol.name_keeper import NameKeeper
 
 FULL_SECONDS = 3.0
 """Time for which a server is avoided after it has reached its limit of clients. Meanwhile the calls go to other

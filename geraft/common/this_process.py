@@ -12,6 +12,7 @@ WORDS_MAX = 3
 CHARACTERS_MAX = 100
 COMMAND_PROGRAMS = ("manage.py", "django-admin", "django", "flask")
 SERVER_MODULES = ("gunicorn.arbiter", "uwsgi", "mod_wsgi", "uvicorn", "waitress", "daphne.cli", "hypercorn", "granian")
+SERVICE_WORDS = ("run", "runserver", "serve")
 MIGRATION_WORDS = ("migrate", "upgrade")
 """The arguments with which Django, Alembic and the programs around them migrate a database."""
 COMMAND_SECONDS = 600.0
@@ -38,7 +39,8 @@ def is_shell_or_command() -> bool:
     By convention the name of a service begins with "run" or ends with "worker".
     """
     program, *arguments = _command_line()
-    return hasattr(sys, "ps1") or (program in COMMAND_PROGRAMS and not _names_service(arguments))
+    is_service = any(word.startswith("run") or word.endswith("worker") for word in arguments)
+    return hasattr(sys, "ps1") or (program in COMMAND_PROGRAMS and not is_service)
 
 
 def is_web_server() -> bool:
@@ -57,15 +59,13 @@ def note_loaded_site() -> None:
 def seconds_until_lasting() -> float:
     """Return how long this process must have used a node before it is expected to go on running."""
     program, *arguments = _command_line()
-    is_service = _names_service(arguments)
-    migrates = any(word in MIGRATION_WORDS for word in sys.argv[1:])
-    if migrates or is_shell_or_command() or (program == "geraft" and not is_service):
+    if hasattr(sys, "ps1") or any(word in MIGRATION_WORDS for word in sys.argv[1:]):
         return COMMAND_SECONDS
-    return SITE_SCRIPT_SECONDS if _has_loaded_site and not (is_service or is_web_server()) else 0.0
-
-
-def _names_service(arguments: list[str]) -> bool:
-    return any(word.startswith("run") or word.endswith("worker") for word in arguments)
+    if any(word in SERVICE_WORDS or word.endswith("worker") for word in arguments):
+        return 0.0
+    if program in (*COMMAND_PROGRAMS, "geraft"):
+        return COMMAND_SECONDS
+    return SITE_SCRIPT_SECONDS if _has_loaded_site and not is_web_server() else 0.0
 
 
 def _command_line() -> list[str]:

@@ -28,6 +28,7 @@ class Standing:
     identity: the identity of its cluster; "" if it is not known yet.
     committed_index: the index of the latest configuration that is known to be committed.
     has_other_name: whether its cluster name differs from that of the asking server.
+    commit_index: the index up to which it knows its log to be committed; 0 in releases before 0.7.0.
     seeks_partner: whether it is a learner that wants its vote together with another learner.
     """
 
@@ -43,6 +44,7 @@ class Standing:
     identity: str = ""
     committed_index: int = 0
     has_other_name: bool = False
+    commit_index: int = 0
     seeks_partner: bool = False
 
     @property
@@ -69,6 +71,10 @@ class Conflict:
     """The server must not run, and an operator has to decide which data to keep."""
 
     reason: str
+
+
+class Superseded(Conflict):
+    """A conflict of a sole voter that holds at later starts too, as it needs no other server to lead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +131,10 @@ def objection_to(
                 return Outdated(reason)
             advice = "start the other members with the directories that they had last, or see geraft recover"
             found = found or Doubt(f"{reason}. This node needs a leader to admit it again: {advice}")
+        elif reason := _why_superseded(raft, cluster_id, answer, listed.get(raft.id, member.address)):
+            found = Superseded(
+                f'{reason}. See "Another node has newer data than the only voter" in docs/troubleshooting.md'
+            )
         elif answer.shows_leader and _expects(answer, raft.id, listed.get(raft.id, member.address)):
             conflict = _conflict_with(answer, raft, cluster_id, listed)
             found = conflict if isinstance(conflict, Conflict) else found or conflict
@@ -158,6 +168,29 @@ def _why_outdated(raft: RaftState, cluster_id: str, answer: Standing) -> str:
     return ""
 
 
+def _why_superseded(raft: RaftState, cluster_id: str, answer: Standing, address: str) -> str:
+    """Return how the answer shows newer data than that of a sole voter with learners; "" if it does not."""
+    if not raft.is_only_voter or not raft.peer_ids or raft.leader_id:
+        return ""
+    if _is_earlier(raft.configuration.birth_in(cluster_id), answer.birth) and _expects(answer, raft.id, address):
+        return (
+            f"the cluster was restored or recovered, and {answer.node_id} runs the result. This store is from before,"
+            " and may have writes that the result lacks: to join, move this directory away, and keep it"
+        )
+    is_our_learner = _is_of_own_cluster(answer, raft, cluster_id) and answer.configuration.voter_ids == {raft.id}
+    if is_our_learner and answer.commit_index > raft.log.last_entry.index:
+        return (
+            f"this store is an older copy, and lacks acknowledged writes that {answer.node_id} has: stop"
+            f" {answer.node_id}, and run geraft recover there"
+        )
+    return ""
+
+
+def _is_earlier(birth: Birth | None, other: Birth | None) -> bool:
+    """Return whether `other` has come from `birth` by a restore or a recovery."""
+    return bool(birth and other and birth.identity == other.identity and birth.generation < other.generation)
+
+
 def _expects(answer: Standing, id: str, address: str) -> bool:
     """Return whether the answering server has this member in its list or among its voters."""
     voters = {voter.id: voter.address for voter in answer.configuration.voters}
@@ -172,8 +205,9 @@ def _conflict_with(
     Only the smaller of two unrelated clusters stops, so a stray server can't stop a whole cluster.
     """
     ours, theirs = raft.configuration.birth_in(cluster_id), answer.birth
-    is_earlier = ours and theirs and ours.identity == theirs.identity and ours.generation < theirs.generation
-    if is_earlier and not raft.leader_id:
+    if _is_earlier(theirs, ours) and not answer.leader_id:
+        return None  # a sole voter that is still starting, and that our own answer stops
+    if _is_earlier(ours, theirs) and not raft.leader_id:
         return Conflict(
             f"the cluster was restored or recovered, and {answer.node_id} runs the result. This store is from before,"
             " and may have writes that the result lacks: to join, move this directory away, and keep it."

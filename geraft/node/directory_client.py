@@ -20,6 +20,7 @@ from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import addresses_of_holder, holder_of, is_held
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
+from geraft.transport.protocol.address_file import load_addresses
 
 Answer = TypeVar("Answer")
 
@@ -55,6 +56,7 @@ def directory_client(
         last = seeds_of(storage, addresses) or last  # the lock file has no address while the node starts
         return last
 
+    load_addresses(storage.path)
     options: dict[str, Any] = {"exactly_once": exactly_once, "message_bytes_max": message_bytes_max, "tls": tls}
     binding = StoreBinding(storage, id if addresses else "")  # without known addresses, the node may get another one
     return _StoreClient(binding, storage, seeds, timeout_seconds, secret="", **options)

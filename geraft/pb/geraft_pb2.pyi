@@ -3122,6 +3122,7 @@ class ClusterInfoRep(_message.Message):
     COMMITTED_CONFIGURATION_INDEX_FIELD_NUMBER: _builtins.int
     LEADERLESS_SECONDS_FIELD_NUMBER: _builtins.int
     SEEKS_PARTNER_FIELD_NUMBER: _builtins.int
+    COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
@@ -3146,6 +3147,8 @@ class ClusterInfoRep(_message.Message):
     """For how long the node has been running without a leader; 0 if it has one, and before release 0.5.0."""
     seeks_partner: _builtins.bool
     """The node is a learner that wants its vote together with another learner; false before release 0.7.0."""
+    commit_index: _builtins.int
+    """As in StatusRep; 0 before release 0.7.0."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property
@@ -3171,10 +3174,11 @@ class ClusterInfoRep(_message.Message):
         committed_configuration_index: _builtins.int = ...,
         leaderless_seconds: _builtins.float = ...,
         seeks_partner: _builtins.bool = ...,
+        commit_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "seeks_partner", b"seeks_partner", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "commit_index", b"commit_index", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "seeks_partner", b"seeks_partner", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

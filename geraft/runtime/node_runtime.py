@@ -16,7 +16,7 @@ from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.snapshots import Snapshot
-from geraft.errors import ConfigError, ReadTimeout, StoreOutdated
+from geraft.errors import BootstrapRefused, ConfigError, ReadTimeout, StoreOutdated
 from geraft.runtime.loop.ticker import CommitNoticeTimer, Ticker
 from geraft.runtime.reads.feeds import NodeFeeds
 from geraft.runtime.reads.inline_reads import InlineReader
@@ -36,7 +36,7 @@ from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.runtime.startup.standing_watch import StandingWatch
 from geraft.runtime.startup.vote_deferral import VoteDeferral
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.storage.newcomer_mark import DeferralMark, LearnerMark, NewcomerMark
+from geraft.storage.newcomer_mark import DeferralMark, LearnerMark, NewcomerMark, SupersededMark
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import monotonic, native_ident
@@ -44,6 +44,7 @@ from geraft.threads.stalls import WatchedHub, stall_detector
 from geraft.threads.switch_interval import switch_interval
 from geraft.threads.uwsgi import check_threads_enabled
 from geraft.transport.clients.seeds import SeedClient
+from geraft.transport.protocol.address_file import KnownPlaces, known_places, load_addresses, save_addresses
 from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.serving.http_server import WsgiApplication
 from geraft.transport.serving.listening_sockets import check_address_free
@@ -52,6 +53,7 @@ from geraft.transport.transport import Transport
 
 log = Logger(__name__)
 
+ADDRESS_POLL_SECONDS = 0.5
 RESOLVE_SECONDS = 10.0
 """Time limit for resolving the address to listen on."""
 
@@ -152,6 +154,8 @@ class NodeRuntime:
         parts.log_reader.start(store_threads)
         parts.dispatcher.start(self._threads)  # before the applier, which may report damaged snapshots
         parts.applier.start(self._threads)
+        if self._has_address_file:
+            writer.run(partial(load_addresses, parts.storage.path), start.left(), start.too_long("reading addresses"))
         log_check = LogCheck(self.spec, parts, self._seeds, start)
         log_check.check_before_open()
         state: StoredState = writer.run(parts.store_opener.open, start.left(), start.too_long("opening the log store"))
@@ -170,7 +174,7 @@ class NodeRuntime:
             replay_log(life, start, last_index)
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
-        self._standing.check(self.spec.advertise)
+        self._check_standing(start)
         if parts.storage.socket_path:
             self.transport.listen_unix(parts.storage.socket_path)
         start.left()
@@ -183,6 +187,17 @@ class NodeRuntime:
             admission.request_membership(start.deadline)
         if self.spec.bootstrap is None:
             hub.spawn(admission.complete_membership, self._mark, self._deferral)
+
+    def _check_standing(self, start: StartDeadline) -> None:
+        """Ask the other servers whether the node may run. Raises BootstrapRefused and StoreOutdated."""
+        parts = self.parts
+        try:
+            self._standing.check(self.spec.advertise)
+        except BootstrapRefused:
+            if self._standing.is_superseded:  # a later start may find the server with the newer data stopped
+                mark = SupersededMark(parts.storage, parts.identity)
+                parts.log_writer.run(mark.set, start.left(), start.too_long("marking the log store"))
+            raise
 
     def _release(self, hub: HubThread, timeout_seconds: float) -> None:
         """Release the node's claim on the short switch interval, and the hub unless it belongs to a host."""
@@ -202,6 +217,7 @@ class NodeRuntime:
             partial(prepare_store, spec, parts.storage, found, joined_id), start.left(), too_long
         )
         assert state.identity is not None
+        writer.run(SupersededMark(parts.storage, state.identity).refuse_if_set, start.left(), too_long)
         parts.entry.is_undecided = is_undecided(spec, state)
         admission.has_earlier_log = found.last_entry.index > 0
         self._mark = NewcomerMark(parts.storage, state.identity.store_id)
@@ -368,6 +384,22 @@ class NodeRuntime:
             if shared is not None:
                 shared.has_logged_loopback = True
 
+    @property
+    def _has_address_file(self) -> bool:
+        return bool(self.parts.storage.path) and not self.spec.group
+
+    def _record_addresses(self) -> None:
+        """Save the addresses of the members' host names whenever they change. Runs in its own greenlet."""
+        spec, parts = self.spec, self.parts
+        saved: KnownPlaces = {}
+        while True:
+            peers = [spec.dial.get(each, each) for each in self._find(parts.raft.peers.addresses).values()]
+            known = known_places([self.life.address, spec.listen, *(spec.bootstrap or {}).values(), *peers])
+            if any(set(places) != set(saved.get(address, ())) for address, places in known.items()):
+                saved = known
+                parts.log_writer.queue.put(partial(save_addresses, parts.storage.path, known))
+            gevent.sleep(ADDRESS_POLL_SECONDS)
+
     def _seek_moved(self) -> None:
         """Look for members that have moved. Runs in its own greenlet."""
         raft, transport = self.parts.raft, self.transport
@@ -390,6 +422,8 @@ class NodeRuntime:
         has_own_server = self._hosted_handler is None if self._shared is None else self._shared.has_own_server
         if has_own_server:  # otherwise the user's program has chosen where its server listens
             workers.append(self._watch_loopback)
+        if self._has_address_file:
+            workers.append(self._record_addresses)
         if self._moved.addresses:
             workers.append(self._seek_moved)
         for run in workers:

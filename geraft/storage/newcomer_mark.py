@@ -1,13 +1,13 @@
-"""Marker files of a node that has asked a running cluster to add it, and has not got its vote yet."""
+"""Marker files beside a log, which record that its node is not a full member of the cluster."""
 
 from __future__ import annotations
 
 import os
 from contextlib import suppress
 
-from geraft.errors import StorageFailed
+from geraft.errors import BootstrapRefused, StorageFailed
 from geraft.files import close_now, new_file, sync, write_all
-from geraft.storage.base import RaftStorage
+from geraft.storage.base import Identity, RaftStorage
 
 
 class NewcomerMark:
@@ -62,3 +62,24 @@ class DeferralMark(NewcomerMark):
     """Records that a newcomer has caught up, and has put off the request for its vote."""
 
     _suffix = ".deferred"
+
+
+class SupersededMark(NewcomerMark):
+    """Records that another node has newer data than this sole voter.
+
+    The file also contains the cluster id, so a recovery of the store ends its effect.
+    """
+
+    _suffix = ".superseded"
+
+    def __init__(self, storage: RaftStorage, identity: Identity) -> None:
+        super().__init__(storage, f"{identity.store_id} {identity.cluster_id}")
+
+    def refuse_if_set(self) -> None:
+        """Raise BootstrapRefused if the mark is set."""
+        if self.is_set():
+            raise BootstrapRefused(
+                f"an earlier start found that another node has newer data than this store, as {self._path} records:"
+                " move this directory away, and keep it."
+                ' See "Another node has newer data than the only voter" in docs/troubleshooting.md'
+            )

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from geraft.storage.base import LOG_NAMES
 
-STORE_SUFFIXES = (".lock", ".identity", ".joining", ".learner", ".deferred", ".spared", "-wal", "-shm")
+STORE_SUFFIXES = (".lock", ".identity", ".joining", ".learner", ".deferred", ".superseded", ".spared", "-wal", "-shm")
 """Suffixes that are added to the path of a log to name the other files of its store."""
-TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".lease.sock", ".clock", ".commit", ".processes")
+TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".lease.sock", ".clock", ".commit", ".processes", ".addresses")
 """Suffixes of further files beside a log, which hold none of its data."""
 RESTORING = ".restoring"
 """Subdirectory of a data directory that exists from the first step of a restore until the log is in place."""

@@ -26,7 +26,19 @@ log = Logger(__name__)
 SET_ASIDE = "set-aside"
 MOVING = "moving"
 """The subdirectory of SET_ASIDE that receives the files. While it exists, the store is marked."""
-LOG_SUFFIXES = ("", "-wal", "-shm", "-journal", ".identity", ".joining", ".learner", ".deferred", ".commit", ".spared")
+LOG_SUFFIXES = (
+    "",
+    "-wal",
+    "-shm",
+    "-journal",
+    ".identity",
+    ".joining",
+    ".learner",
+    ".deferred",
+    ".superseded",
+    ".commit",
+    ".spared",
+)
 STATE_NAMES = ("snapshots", "databases", "data.db", "data.db-wal", "data.db-shm", "data.db-journal")
 
 

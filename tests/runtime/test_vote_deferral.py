@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,6 +18,7 @@ import geraft
 from geraft import SqliteStorage, kv
 from geraft.common import this_process
 from geraft.core.membership import AddServer, ChangeRefused, Member, configuration_after, configuration_of
+from geraft.core.standing import Conflict, objection_to
 from geraft.errors import BootstrapRefused
 from geraft.recovery import recover
 from geraft.runtime.startup.vote_deferral import NO_PARTNER, ONLY_COMMANDS
@@ -107,9 +111,46 @@ def test_rule_42_waiting_learner_is_recovered_and_the_old_voter_is_refused(machi
     assert kv.decode_value(machines.nodes["n2"].read(kv.get("color"), None, 20)) == b"green"
     with pytest.raises(BootstrapRefused, match="restored or recovered"):
         start_first(machines)
+    machines.write("n2")
+    machines.stop("n2")
+    with pytest.raises(BootstrapRefused, match="an earlier start found"):
+        start_first(machines)
+    machines.start("n2")
     (machines.directory / "n1").rename(machines.directory / "old")
     machines.start("n1", "n3")
     machines.wait_until_whole()
+
+
+def test_rule_42_recovered_node_yields_only_to_an_old_voter_that_leads(machines: Machines) -> None:
+    start_waiting(machines, "n2")
+    address = machines.listed["n1"]
+    old = machines.nodes["n2"]._runtime._seeds().standings([address], lambda store: False)[address]
+    machines.stop("n1", "n2")
+    recover(SqliteStorage(machines.directory / "n2" / "log.db"))
+    machines.start("n2")
+    parts = machines.nodes["n2"]._runtime.parts
+    judge = partial(objection_to, parts.raft, parts.identity.cluster_id, machines.listed)
+    assert judge([replace(old, listed=machines.listed, leader_id="")]) is None
+    assert isinstance(judge([replace(old, listed=machines.listed)]), Conflict)
+
+
+def test_rule_42_older_copy_of_the_only_voter_is_refused(machines: Machines) -> None:
+    start_waiting(machines, "n2")
+    machines.stop("n1")
+    shutil.copytree(machines.directory / "n1", machines.directory / "copy")
+    start_first(machines)
+    machines.write("n1")
+    machines.nodes["n2"].wait_until_applied(machines.nodes["n1"].read_index())
+    machines.empty("n1")
+    (machines.directory / "copy").rename(machines.directory / "n1")
+    with pytest.raises(BootstrapRefused, match="lacks acknowledged writes that n2 has"):
+        start_first(machines)
+    machines.stop("n2")
+    with pytest.raises(BootstrapRefused, match="an earlier start found"):
+        start_first(machines)
+    recover(SqliteStorage(machines.directory / "n1" / "log.db"))
+    start_first(machines)
+    machines.write("n1")
 
 
 def test_only_voter_with_an_empty_store_advises_to_recover_the_learner(machines: Machines) -> None:
@@ -143,6 +184,8 @@ def test_rule_42_promotion_is_refused_if_the_partner_was_removed() -> None:
     [
         ("manage.py migrate running_club", True, 600),
         ("manage.py shell", True, 600),
+        ("manage.py runscript seed", True, 600),
+        ("manage.py serve", True, 0),
         ("-c migrate", True, 600),
         ("superset db upgrade", True, 600),
         ("alembic upgrade head", False, 600),

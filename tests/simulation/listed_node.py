@@ -235,6 +235,7 @@ class Node:
             run_id=self.run_id,
             identity=(raft.configuration.birth_in(cluster_id) or self.applier.cluster_state).identity,
             committed_index=committed_configuration_index(raft),
+            commit_index=raft.commit_index,
             seeks_partner=self.entry.seeks_partner,
         )
 

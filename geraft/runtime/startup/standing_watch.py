@@ -9,7 +9,7 @@ from geraft.core import standing
 from geraft.core.events import RivalMet
 from geraft.core.founding import Wait
 from geraft.core.membership import NO_MEMBERS, is_founded_by
-from geraft.core.standing import Conflict, Doubt, Outdated, Standing
+from geraft.core.standing import Conflict, Doubt, Outdated, Standing, Superseded
 from geraft.errors import BootstrapRefused, GeraftError, StoreOutdated
 from geraft.runtime.startup.member_list import is_undecided
 from geraft.runtime.startup.node_components import NodeComponents
@@ -40,6 +40,8 @@ class StandingWatch:
         self._run_id = run_id
         self._seeds = seeds
         self._doubt = ""
+        self.is_superseded = False
+        """Whether the last answers have shown that this sole voter must never lead with its store."""
         self._joins_by_itself = spec.has_secret and len(self._listed) > 1
 
     def check_name(self, state: StoredState, deadline: float) -> None:
@@ -69,7 +71,7 @@ class StandingWatch:
         """
         raft = self._parts.raft
         has_moved = standing.has_moved(raft, self._listed, advertise)
-        may_be_superseded = raft.is_only_voter and raft.peer_ids and not self._spec.group  # by a recovered learner
+        may_be_superseded = raft.is_only_voter and raft.peer_ids and not self._spec.group  # by one of its learners
         if (self._may_have_rival() or has_moved or may_be_superseded) and (error := self._objection(advertise)):
             raise error
 
@@ -109,6 +111,7 @@ class StandingWatch:
         answers = self._ask({*homes, *self._listed.values(), *(member.address for member in members.values())})
         copy = standing.conflict_with_original(identity, self._run_id, homes, answers)
         objection = copy or standing.objection_to(raft, identity.cluster_id, self._listed, answers.values())
+        self.is_superseded = isinstance(objection, Superseded)
         if isinstance(objection, Outdated):
             return self._outdated(objection.reason, f"run geraft remove-server {id} on another machine, ")
         if isinstance(objection, Doubt) or not raft.is_only_voter:  # for the only voter, a proof lasts

@@ -21,7 +21,7 @@ log = Logger(__name__)
 
 DISK_SECONDS = 60.0
 """Time limit for the work on the node's directory."""
-ONLY_COMMANDS = "a web server or another lasting process uses its directory"
+ONLY_COMMANDS = "a web server or a worker uses its directory, or its present process has run for longer"
 NO_PARTNER = "a third machine runs the application, has caught up, and answers this node"
 
 

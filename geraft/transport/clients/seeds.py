@@ -168,6 +168,7 @@ def _standing_in(reply: pb.ClusterInfoRep, has_other_name: bool) -> Standing:
         identity=reply.identity,
         committed_index=reply.committed_configuration_index,
         has_other_name=has_other_name,
+        commit_index=reply.commit_index,
         seeks_partner=reply.seeks_partner,
     )
 

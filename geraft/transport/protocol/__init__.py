@@ -7,6 +7,7 @@ tls_socket       a socket with TLS
 dialer           outgoing connections
 resolver         the last known addresses of host names, for frames and for gRPC
 name_keeper      resolves the names of all members in advance
+address_file     passes the known addresses on to new processes of a data directory
 unary_call       a unary gRPC call that does not block
 failures         errors over the wire
 groups           names of groups in RPCs

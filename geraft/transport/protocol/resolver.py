@@ -80,6 +80,13 @@ class HostName:
         self._error = ""
         self.drop_lookups()
 
+    def adopt(self, places: list[Place]) -> None:
+        """Use the addresses that an earlier process has found, until a lookup of this process succeeds."""
+        with _lock:
+            if self.resolved_at == -math.inf:
+                self.places = places
+                self.lookup_seconds = USUAL_SECONDS_MAX
+
     def drop_lookups(self) -> None:
         """Reset the state of running lookups, whose threads do not exist in a forked child."""
         self._asked_at = -math.inf
@@ -131,16 +138,18 @@ class HostName:
             self._end_lookup(now)
             raise
 
-    def resolve(self, timeout_seconds: float) -> list[Place]:
+    def resolve(self, timeout_seconds: float, *, to_listen: bool = False) -> list[Place]:
         """Start a lookup, and return the addresses for a new connection. Raises NameNotResolved.
 
         Blocks the calling thread or greenlet for at most timeout_seconds; see the module's description.
+
+        to_listen: whether to wait for the lookup until it counts as failed. A listening socket can't move later.
         """
         self.refresh(may_block=not self.places)
         waiter = Waiter()
         try:
             with _lock:
-                seconds = min(timeout_seconds, self._patience_seconds())
+                seconds = min(timeout_seconds, self._patience_seconds(to_listen))
                 self._waiters.add(waiter)
             if seconds > 0:
                 waiter.wait(seconds)
@@ -155,12 +164,14 @@ class HostName:
         """Return the error for a caller that stops waiting for the first addresses."""
         return NameNotResolved(self._message())
 
-    def _patience_seconds(self) -> float:
+    def _patience_seconds(self, to_listen: bool) -> float:
         unanswered_seconds = self.unanswered_seconds
         if unanswered_seconds is None:
             return 0.0
         if not self.places:
             return math.inf
+        if to_listen:
+            return SILENT_SECONDS - unanswered_seconds
         if self._error:
             return 0.0
         usual_seconds = self.lookup_seconds if self.lookup_seconds <= USUAL_SECONDS_MAX else 0.0
@@ -215,13 +226,13 @@ def host_name(address: str) -> HostName:
         return name
 
 
-def resolve(address: str, timeout_seconds: float | None = None) -> list[Place]:
+def resolve(address: str, timeout_seconds: float | None = None, *, to_listen: bool = False) -> list[Place]:
     """Return the socket addresses of any "host:port", like HostName.resolve. Raises OSError and ConfigError."""
     if not has_host_name(address):
         return _ask_system(address, socket.AI_NUMERICHOST)
     if timeout_seconds is None:
         timeout_seconds = time_limits.connection_lookup_seconds
-    return host_name(address).resolve(timeout_seconds)
+    return host_name(address).resolve(timeout_seconds, to_listen=to_listen)
 
 
 def lookup_failure(address: str) -> str:

@@ -73,7 +73,7 @@ def _bound(address: str, backlog: int) -> list[native_socket]:
     unless backlog is 0."""
     host, port = split_address(address)
     try:
-        found = resolve(address)  # a worker may take the node over while the name server is down
+        found = resolve(address, to_listen=True)  # a worker may take the node over while the name server is down
     except OSError as error:
         raise ConfigError(f"can't listen on {address}: {error}") from None
     everywhere = host in ("::", "0.0.0.0") and socket.has_dualstack_ipv6()
