@@ -11,6 +11,7 @@ from geraft.errors import StorageError
 from geraft.objects.app import ObjectApp
 from geraft.objects.extension import ObjectExtension
 from geraft.pages.app import DatabasesApp, may_change_databases
+from geraft.pages.commands import MARK
 from geraft.pages.directory import is_made_by, read_record
 from geraft.pages.fallback import ReadLog
 from geraft.pages.file_care import FileCare
@@ -49,6 +50,10 @@ class DatabasesExtension(ObjectExtension):
         self._file_care: FileCare | None = None
         self.read_past = None if self._is_wrapped else app.read_past
         self.may_change_files = may_change_databases
+
+    def is_locked_for(self, read: bytes | None) -> bool:
+        is_query_of_database = read is not None and read.startswith(MARK)  # which takes no lock
+        return not is_query_of_database and super().is_locked_for(read)
 
     # Start and stop
 
