@@ -11,11 +11,13 @@ from typing import Any
 
 import pytest
 from cli_processes import Command, ForkedCluster, environment, geraft_command, run_here
+from click.testing import CliRunner
 from rich.console import Console
 
 from geraft import PeerStatus
 from geraft.cli.monitor import Sample, frame
 from geraft.cli.status import describe_read_leases
+from geraft.cli.status import status as status_command
 from geraft.client import Client
 from geraft.common.time_limits import time_limits
 from geraft.errors import Unreachable
@@ -190,3 +192,13 @@ def test_status_reports_what_the_leader_knows_of_an_unreachable_holder() -> None
         "read lease of n2: held",
         "read lease of n3: refused for 4 s more, because the node has held writes up",
     ]
+
+
+def test_check_does_not_report_an_outage_if_only_the_command_misses_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = [
+        {"id": "n1", "address": "web1:7001", "error": "the name web1 can't be resolved"},
+        {"id": "n2", "address": "web2:7001", "role": "follower", "leader_id": "n1", "not_ready_reason": ""},
+    ]
+    monkeypatch.setattr("geraft.cli.status.examine", lambda *_, **__: (nodes, []))
+    done = CliRunner().invoke(status_command, ["--check", "--json", "--seeds", "127.0.0.1:1"])
+    assert done.exit_code == 1 and "can't reach n1, which others follow: the name web1" in done.output

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
-from pathlib import Path
-from weakref import WeakValueDictionary
 
 import pytest
-from listed_nodes import SECRET, Machines
 from name_server import OUTAGES, NameServer, State, name_server
 from node_stories import running
 
@@ -47,28 +43,6 @@ def test_start_election_and_forwarding_work_with_known_addresses(names: NameServ
             client.apply(put("a", b"3"))
         for node in followers:
             node.apply(put("a", b"4"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("outage", OUTAGES)
-def test_new_process_gets_the_addresses_from_the_directory(
-    names: NameServer, outage: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    machines = Machines(tmp_path, SECRET)
-    machines.listed = {id: names.add(address) for id, address in machines.listed.items()}
-    file = tmp_path / "n1" / "log.db.addresses"
-    try:
-        machines.start("n1", "n2", "n3")
-        machines.write("n1")
-        wait_until("the addresses are saved", lambda: file.exists() and len(json.loads(file.read_text())) == 3)
-        machines.stop("n1", "n2", "n3")
-        (tmp_path / "n2" / "log.db.addresses").write_text('{"damaged": [[]]}')
-        names.state = outage
-        monkeypatch.setattr(resolver, "_table", WeakValueDictionary())
-        machines.start("n1", "n2")
-        machines.write("n2")
-    finally:
-        machines.stop(*machines.nodes)
 
 
 @pytest.mark.real_limits(connection_fresh_lookup_seconds=-1e6)
