@@ -201,4 +201,4 @@ def test_check_does_not_report_an_outage_if_only_the_command_misses_the_leader(m
     ]
     monkeypatch.setattr("geraft.cli.status.examine", lambda *_, **__: (nodes, []))
     done = CliRunner().invoke(status_command, ["--check", "--json", "--seeds", "127.0.0.1:1"])
-    assert done.exit_code == 1 and "can't reach n1, which others follow: the name web1" in done.output
+    assert done.exit_code == 1 and "can't reach n1, which others follow: the name web1" in str(done.exception)
