@@ -80,7 +80,7 @@ def faults_in(nodes: Sequence[Mapping[str, Any]], listed_ids: Collection[str] = 
             faults.append(Fault(node["id"], "its disk is nearly full", f"{free_bytes / 1e6:.0f} MB are free", advice))
         if missing_bytes := node.get("disk_missing_bytes"):
             detail = f"{math.ceil(missing_bytes / 1e6)} MB are missing"
-            advice = "add the missing disk space (docs/storage.md)"
+            advice = "add the missing disk space, or delete data, which in a database needs VACUUM (docs/storage.md)"
             faults.append(Fault(node["id"], "its disk lacks the room to catch up after an absence", detail, advice))
     for leader in leaders[:1]:
         explained = {fault.about for fault in faults}

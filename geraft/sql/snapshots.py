@@ -25,6 +25,8 @@ STEP_PAGES = 1000
 CHUNK_BYTES = 256 * 1024
 BUSY_SECONDS = 30.0
 """Time that a connection waits while another program has locked the database."""
+READERS_MILLISECONDS = 1000
+"""Time that an installation waits for the readers of the WAL. After that, it appends to the WAL."""
 INTERNAL_TABLE = INTERNAL_PREFIX
 """Name of the table with the node's own records. Snapshots contain only the records whose names begin with "app/"."""
 
@@ -85,6 +87,7 @@ def install_copy(chunks: Iterable[bytes], path: str, database: sqlite3.Connectio
     """Replace the content of the database at path by a copy. database: an open connection to it."""
     temporary = f"{path}-install"
     remove_database(temporary)
+    wait_for_disk(_truncate_wal, path)
     try:
         descriptor = open_file(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
@@ -100,6 +103,14 @@ def install_copy(chunks: Iterable[bytes], path: str, database: sqlite3.Connectio
         raise StorageFailed(f"the snapshot could not be written to {temporary}: {error}", path=temporary) from error
     finally:
         remove_database(temporary)
+
+
+def _truncate_wal(path: str) -> None:
+    """Free the space of the WAL, which room_to_install() counts on. After a crash, SQLite would not reuse it."""
+    with contextlib.closing(connect(path, "rw")) as connection:
+        connection.execute(f"PRAGMA busy_timeout = {READERS_MILLISECONDS}")
+        with contextlib.suppress(sqlite3.DatabaseError):  # the copy may be the replacement for a damaged file
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
 def room_to_install(size_bytes: int, path: str) -> FetchNeed:

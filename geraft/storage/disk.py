@@ -37,6 +37,13 @@ NO_SPACE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 NO_PERMISSION_ERRNOS: Final = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
 
 
+def is_disk_full(error: BaseException) -> bool:
+    """Return whether a lack of disk space has caused the error, directly or through other errors."""
+    if getattr(error, "errno", None) in NO_SPACE_ERRNOS or getattr(error, "sqlite_errorname", "") == "SQLITE_FULL":
+        return True
+    return error.__cause__ is not None and is_disk_full(error.__cause__)
+
+
 def advice_for(error: OSError) -> str:
     """Return advice for the operator about an error of the device or the operating system."""
     if error.errno in NO_SPACE_ERRNOS:

@@ -58,12 +58,13 @@ groups:
           summary: "The disk of {{ $labels.node }} is filling up"
           description: "Delete data, or add space. Below the reserve, the cluster refuses new data."
       - alert: GeraftNoRoomToCatchUp
-        expr: geraft_disk_missing_bytes > 0
+        # Near the limit, the figure returns to 0 whenever the node has freed outdated data.
+        expr: max_over_time(geraft_disk_missing_bytes[15m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} lacks {{ $value | humanize }}B of disk space to catch up after an absence"
-          description: "Add that space before the machine is restarted. A node that has missed many writes fetches a second copy of the data."
+          description: "Add that space before the machine is restarted. A node that has missed many writes fetches a second copy of the data. The alert ends 15 minutes after the lack."
       - alert: GeraftBackupBehind
         expr: max by (cluster) (geraft_backup_age_seconds) > 60 or max by (cluster) (geraft_backup_failing) == 1
         for: 5m

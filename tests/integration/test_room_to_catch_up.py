@@ -171,10 +171,3 @@ def test_node_without_room_keeps_its_data_and_returns_once_space_is_added(site: 
     assert shutil.disk_usage(site.disk).free > MB
     site.add_space(site.missing_bytes())
     site.wait_until_caught_up()
-
-
-@pytest.mark.extended
-def test_fetch_borrows_from_the_reserve(site: Site) -> None:
-    site.return_without_room()
-    site.add_space(site.missing_bytes() - CONFIG.disk_reserve_bytes * 2 // 3)
-    site.wait_until_caught_up()

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+import errno
+import os
+import sqlite3
+from contextlib import ExitStack, closing
 from dataclasses import asdict
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,11 +18,14 @@ import geraft
 from geraft import kv
 from geraft.doctor.faults import faults_in
 from geraft.doctor.survival import survival_of
+from geraft.errors import StorageFailed
 from geraft.files import DiskSpace
 from geraft.replicated.space_needs import FetchNeed
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots import fetch_room
 from geraft.runtime.snapshots.fetch_room import Disk, FetchRoom, NoRoomToFetch
+from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
+from geraft.sql.snapshots import connect, install_copy
 from geraft.testing.cluster import free_addresses, wait_until
 
 MIB = 2**20
@@ -100,11 +107,75 @@ def test_node_with_a_log_in_memory_lacks_no_room(machine: Machine) -> None:
     assert machine.missing(free=1) == 0 and machine.fetches(100, free=1)
 
 
-def test_fetch_borrows_from_a_large_reserve_but_does_not_grow_into_it(machine: Machine) -> None:
-    machine.reserve.wanted_bytes = 4000 * MIB
-    assert [machine.fetches(100, free=free) for free in (116, 115)] == [True, False]
-    assert [machine.fetches(300, free=free) for free in (1200, 1199)] == [True, False]
+@pytest.mark.parametrize(("reserve", "kept"), [(0, 16), (32, 2), (4000, 250)])
+def test_fetch_leaves_a_sixteenth_of_the_reserve(machine: Machine, reserve: int, kept: int) -> None:
+    machine.extension.before_fetch = lambda size, chunks: (FetchNeed(file_bytes=size), chunks)
+    machine.reserve.wanted_bytes = reserve * MIB
+    machine.snapshots.catalogue.kept = []
+    assert machine.fetches(300, free=300 + kept)
+    assert not machine.fetches(300, free=295 + kept)
+    assert machine.room.refused_missing_bytes == 5 * MIB + fetch_room.OVERHEAD_BYTES
     assert machine.fetches(0.1, free=1)
+
+
+@pytest.mark.parametrize("length", [MIB, 200 * MIB], ids=["repository", "file system"])
+def test_status_counts_the_space_that_compressed_snapshots_take(machine: Machine, tmp_path: Path, length: int) -> None:
+    (tmp_path / "both").write_bytes(os.urandom(MIB))
+    os.truncate(tmp_path / "both", length)
+    assert machine.missing(free=260) == 0
+    assert machine.missing(free=250) == pytest.approx(6.5, abs=0.5)
+
+
+def test_repository_may_compress_the_first_snapshot_of_a_node(machine: Machine) -> None:
+    machine.snapshots.catalogue.kept = []
+    assert machine.fetches(100, free=50)
+
+
+def test_attempt_ends_at_the_limit_and_is_not_repeated(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    written: list[bytes] = []
+    machine.app.save_snapshot = lambda chunks, _: written.extend(chunks)
+    monkeypatch.setattr(fetch_room, "disk_space", lambda _: DiskSpace((50 - len(written)) * MIB, 256 * MIB))
+    machine.leave(50)
+    for expected_count in (34, 0):
+        written.clear()
+        with pytest.raises(NoRoomToFetch, match="Add 71 MB"):
+            machine.room.save(record(100), iter([bytes(MIB)] * 100))
+        assert len(written) == expected_count
+    assert machine.fetches(100, free=116)
+
+
+def test_full_disk_of_an_undeclared_directory_is_reported_until_a_fetch_succeeds(machine: Machine) -> None:
+    machine.app.snapshots_directory = ""
+    machine.app.save_snapshot = Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    assert not machine.fetches(100, free=5000)
+    assert machine.room.refused_missing_bytes == 100 * MIB + fetch_room.OVERHEAD_BYTES
+    during_attempt = []
+    machine.app.save_snapshot = lambda *_: during_attempt.append(machine.room.refused_index)
+    assert machine.fetches(100, free=5000)
+    assert (during_attempt, machine.room.refused_index) == ([9], 0)
+
+
+@pytest.mark.parametrize("writer", ["app", "geraft", "sqlite"])
+def test_full_disk_at_the_start_is_not_reported_as_damage(writer: str) -> None:
+    errors: dict[str, Any] = {"app": OSError(errno.ENOSPC, ""), "geraft": StorageFailed(""), "sqlite": sqlite3.Error()}
+    errors["geraft"].__cause__ = errors["app"]
+    errors["sqlite"].sqlite_errorname = "SQLITE_FULL"
+    app = Mock(open_snapshot=lambda _: iter(()), install_snapshot=Mock(side_effect=errors[writer]))
+    catalogue = SnapshotCatalogue(app, NodeExtension(), forget=Mock(), found_damaged=Mock(), failed=Mock())
+    snapshot = Mock(index=9, size_bytes=0, checksum=0)
+    with pytest.raises(StorageFailed, match="add disk space"):
+        catalogue.recover(Mock(snapshots=[snapshot], base=snapshot, last_entry=snapshot), {})
+    assert not catalogue.damaged
+
+
+def test_sql_installation_reuses_the_space_of_a_wal_without_checkpoint(tmp_path: Path) -> None:
+    path, wal = str(tmp_path / "data.db"), tmp_path / "data.db-wal"
+    with closing(connect(path)) as database:
+        database.execute("PRAGMA journal_mode = WAL")
+        database.execute("CREATE TABLE items AS SELECT randomblob(1000000)")
+        size_bytes = wal.stat().st_size
+        install_copy([database.serialize()], path, database)
+        assert wal.stat().st_size <= size_bytes
 
 
 def test_small_reserve_also_applies_to_the_code_that_writes_the_files(machine: Machine) -> None:

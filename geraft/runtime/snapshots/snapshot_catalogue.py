@@ -14,10 +14,10 @@ from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
-from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageForeign
+from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageFailed, StorageForeign
 from geraft.runtime.extension import NodeExtension
 from geraft.storage.base import StoredState
-from geraft.storage.disk import REPLACEMENT_ADVICE
+from geraft.storage.disk import REPLACEMENT_ADVICE, is_disk_full
 from geraft.threads.native import native_lock, start_native_thread
 from geraft.threads.queues import CooperativeLock
 from geraft.threads.yield_timer import YieldTimer
@@ -322,7 +322,7 @@ class SnapshotCatalogue:
         skipped: the errors of the snapshots that the app has found damaged, by index.
 
         Raises StorageCorrupt if the log was compacted and no readable snapshot covers the removed entries. Raises
-        StorageForeign if the snapshots or the log belong to another app.
+        StorageForeign if the snapshots or the log belong to another app, and StorageFailed if the disk is full.
         """
         chosen = foreign = None
         for snapshot in reversed(state.snapshots):
@@ -334,6 +334,7 @@ class SnapshotCatalogue:
                 self._check(snapshot)
                 self._app.install_snapshot(snapshot.index)
             except StorageError as error:
+                _raise_if_disk_full(snapshot, error)
                 reason = str(error)
                 if isinstance(error, StorageForeign):
                     if not self._extension.on_foreign_snapshot():
@@ -345,6 +346,7 @@ class SnapshotCatalogue:
                 self._report_failure(snapshot.index, error)
                 continue
             except Exception as error:
+                _raise_if_disk_full(snapshot, error)
                 advice = f"snapshot {snapshot.index}. If it is of another app, open that one"
                 if isinstance(error, DecodeError) or getattr(error, "sqlite_errorname", "") == "SQLITE_NOTADB":
                     # The checksum is right, so the bytes have another format.
@@ -382,6 +384,14 @@ class SnapshotCatalogue:
             if index not in self._recorded and index not in self.spared:
                 log.info("snapshot %d was never recorded and is deleted", index)
                 self.delete(index)
+
+
+def _raise_if_disk_full(snapshot: Snapshot, error: Exception) -> None:
+    if is_disk_full(error) and not isinstance(error, StorageCorrupt):  # a failed sync may have lost data
+        raise StorageFailed(
+            f"the disk has no room to install snapshot {snapshot.index} ({error}). Nothing is damaged: add disk space,"
+            " and start the node again"
+        ) from error
 
 
 def _compare(snapshot: Snapshot, size_bytes: int, checksum: int) -> None:
