@@ -17,6 +17,7 @@ from geraft.errors import (
     NothingHappened,
     NotLeader,
     OutcomeUnknown,
+    ReentrantCall,
     Unreachable,
 )
 from geraft.threads.native import monotonic
@@ -30,7 +31,7 @@ LEADER_PAUSE_FRACTION = 1 / 8
 
 So the client notices the end of an election with a delay of at most this fraction of the election's duration.
 """
-NOT_APPLIED_ERRORS = (NothingHappened, AccessDenied, CommandTooLarge)
+NOT_APPLIED_ERRORS = (NothingHappened, AccessDenied, CommandTooLarge, ReentrantCall)
 """Errors which mean that this attempt changed nothing. Earlier attempts may still have taken effect."""
 
 T = TypeVar("T")

@@ -9,6 +9,7 @@ mod_wsgi.py           rejects what would hang in a subinterpreter of mod_wsgi
 moved_modules.py      the earlier import paths of modules that have moved
 platform.py           differences between Linux and macOS
 private_names.py      one warning for each missing private name of gevent, gunicorn or uvicorn
+read_deadline.py      the time by which the query of another process must start
 same_release.py       prevents a node that consists of the modules of two releases
 scratch_directory.py  a temporary directory that a forked child does not delete
 signatures.py         signatures of functions whose annotations contain undefined names

@@ -241,7 +241,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         if self._name_guard.is_watching and (error := self._name_guard.error):
             raise ReadFailed(str(error))
         live = self._live
-        with live.lock:
+        with live.lock_for_query():
             if live.is_half_changed:
                 self._undo.roll_back()
             if self._carried.unplaced:
@@ -261,7 +261,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             return None
         if changes is None or len(queries) != 1:
             return None
-        with live.lock:
+        with live.lock_for_query():
             if live.is_half_changed or changes.may_affect(live.state, *queries[0]):
                 return None
             token = passed_entries.set((pending, changes))

@@ -158,7 +158,12 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
         self._lock = self._shared.locks.setdefault(os.getpid(), unused_lock)
 
     def __enter__(self) -> None:
-        self._lock.acquire()
+        self.acquire()
+
+    def acquire(self, timeout: float = -1) -> bool:
+        """Take the lock like `Lock.acquire`. `__exit__` releases it."""
+        if not self._lock.acquire(timeout=timeout):
+            return False
         try:
             self._check_names()
             if self._shared.holder is not self:
@@ -166,6 +171,7 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
         except BaseException:
             self._lock.release()
             raise
+        return True
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         try:

@@ -21,7 +21,8 @@ from interruptions import interrupted_at
 import geraft
 import geraft.db
 from geraft import Client, kv
-from geraft.errors import ReentrantCall
+from geraft.client.retry import retry_until
+from geraft.errors import OutcomeUnknown, ReentrantCall
 from geraft.pb import kv_pb2
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
@@ -83,6 +84,16 @@ def test_write_may_interrupt_a_query(stores: dict[str, Any], route: str) -> None
     counts.incr("rows")
     outcomes = write_everywhere(lambda: counts["rows"], lambda: counts.incr("saves"))
     assert counts["saves"] == outcomes["written"]
+
+
+def test_refused_retry_does_not_hide_an_unknown_outcome() -> None:
+    errors = iter([OutcomeUnknown("no answer"), ReentrantCall()])
+
+    def attempt() -> None:
+        raise next(errors)
+
+    with pytest.raises(OutcomeUnknown):
+        retry_until(float("inf"), attempt, lambda error: isinstance(error, OutcomeUnknown))
 
 
 def test_write_may_interrupt_a_listing_of_the_key_value_store(tmp_path: Path) -> None:

@@ -249,6 +249,9 @@ class Node:
             for send in persist.then:
                 self._out(send.to, send.message)
 
+    def fail_late(self, now: float) -> None:
+        """No read waits for a thread here."""
+
     def read(self, calls: Sequence[Call]) -> None:
         """Position of the app."""
 

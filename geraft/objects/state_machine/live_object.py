@@ -6,12 +6,27 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from geraft.errors import ConfigError
+from geraft.common.platform import monotonic
+from geraft.common.read_deadline import start_deadline
+from geraft.errors import ConfigError, ReadTimeout
 from geraft.objects.context import Context
 from geraft.objects.declared_variables import DeclaredVariables, VariablesCopy
 from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
 from geraft.objects.snapshots import check_round_trip, has_snapshot_methods, load, save
 from geraft.objects.values import Unserializable
+
+
+class _TimedLock(AbstractContextManager[None]):
+    def __init__(self, lock: Any, deadline: float) -> None:
+        self._lock = lock
+        self._deadline = deadline
+
+    def __enter__(self) -> None:
+        if not self._lock.acquire(timeout=max(self._deadline - monotonic(), 0.0)):
+            raise ReadTimeout("the query could not start in time, because another query or a command is still running")
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.__exit__(None, None, None)
 
 
 class LiveObject:
@@ -55,6 +70,12 @@ class LiveObject:
         self.has_log_data = False
         """Whether the state contains anything from the log."""
         self.replace(state)
+
+    def lock_for_query(self) -> AbstractContextManager[Any]:
+        """Return the lock. Entering it raises ReadTimeout if it is still held at the read's start_deadline."""
+        if not (self.variables or self.is_locked()) or (deadline := start_deadline.get()) is None:
+            return self.lock
+        return _TimedLock(self.lock, deadline)
 
     def add_variables(self, variables: DeclaredVariables) -> None:
         """Make the declared variables a part of the state. Call this before the lock is first used."""

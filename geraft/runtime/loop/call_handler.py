@@ -421,6 +421,7 @@ class CallHandler:
         # A remote caller takes a read without an answer for a running query, and would not ask another member.
         if late := callers.reads.take_late_remote(monotonic()):
             fail(late, ReadTimeout("the app did not reach the index of the read in time"))
+        self._readers.fail_late(monotonic())
         if not (callers.parked or callers.large_writes):
             return
         # Half a heartbeat early: a caller whose own timeout ends first would have to treat a write as maybe applied.

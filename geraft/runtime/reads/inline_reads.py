@@ -9,6 +9,7 @@ from typing import TypeVar
 import gevent
 
 from geraft.calls.requests import LOCAL_CONSISTENCIES, Call, CallKind, Consistency, InlineRead, LeasePath
+from geraft.common.read_deadline import start_deadline
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.reads import answer_follower
 from geraft.errors import GeraftError, ReadFailed, ReadTimeout, ReentrantCall
@@ -23,6 +24,8 @@ from geraft.threads.waiters import finish
 
 T = TypeVar("T")
 
+LOCK_SECONDS = 0.25
+"""How long a direct read waits for a lock that another query or a command holds."""
 SOON_SECONDS = 0.1
 """How long a direct read of an attached process waits for the leader or for the app.
 
@@ -122,6 +125,13 @@ class InlineReader:
         Returns None if that is not possible. If the leader or a reader thread runs the query instead, this method waits
         for that answer. Raises the errors of `submit` and `read`.
         """
+        token = start_deadline.set(monotonic() + LOCK_SECONDS)
+        try:
+            return self._read_soon(request, consistency, min_index)
+        finally:
+            start_deadline.reset(token)
+
+    def _read_soon(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
         if (answer := self.read_now(request, consistency, min_index)) is not None:
             return answer
         if not self.can_answer(Consistency.STALE):

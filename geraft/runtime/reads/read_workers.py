@@ -8,6 +8,7 @@ from typing import Any
 
 from geraft.app import RaftApp
 from geraft.calls.requests import Call
+from geraft.common.read_deadline import start_deadline
 from geraft.errors import GeraftError, ProposalDropped, ReadFailed, ReadTimeout
 from geraft.rights import AccessRules
 from geraft.runtime.key_authorizer import KeyAuthorizer
@@ -52,7 +53,9 @@ class ReadWorkers:
     ) -> None:
         self._app = app
         key_authorizer = key_authorizer or KeyAuthorizer()
-        self._workers = [_ReadWorker(app, on_crash, pool, key_authorizer) for _ in range(threads)]
+        self._queued: dict[int, list[Call]] = {}
+        """The chunks in the queues, by their id(). The thread that removes a chunk from this dict answers it."""
+        self._workers = [_ReadWorker(app, on_crash, pool, key_authorizer, self._queued) for _ in range(threads)]
         self._turns = itertools.cycle(self._workers)
 
     def start(self, threads: ThreadBackend = NATIVE_THREADS) -> None:
@@ -66,8 +69,16 @@ class ReadWorkers:
             fail(calls, ProposalDropped("too many reads wait for process_read: try again later, or make it faster"))
             return
         for start in range(0, len(calls), self.CHUNK):
-            queue.put(calls[start : start + self.CHUNK])
+            chunk = calls[start : start + self.CHUNK]
+            self._queued[id(chunk)] = chunk
+            queue.put(chunk)
             queue = next(self._turns).queue
+
+    def fail_late(self, now: float) -> None:
+        """Fail the reads that no thread has taken by their deadline, so that their callers can ask another member."""
+        for key, chunk in self._queued.copy().items():
+            if all(call.deadline < now for call in chunk) and self._queued.pop(key, None) is not None:
+                fail(chunk, ReadTimeout("the read timed out before process_read got it"))
 
     def read_past(self, reads: PassingReads) -> None:
         """Queue the reads if there is room. The caller must claim them if no thread does."""
@@ -108,10 +119,12 @@ class _ReadWorker(WorkerThread):
         on_crash: Callable[[BaseException], None],
         pool: ThreadPool | None,
         key_authorizer: KeyAuthorizer,
+        queued: dict[int, list[Call]],
     ) -> None:
         super().__init__("geraft reader", on_crash, pool)
         self._app = app
         self._key_authorizer = key_authorizer
+        self._queued = queued
         self._shares = pool is None
 
     def _take(self, item: Any) -> bool:
@@ -120,14 +133,14 @@ class _ReadWorker(WorkerThread):
         return super()._take(item)
 
     def drop(self, item: Any) -> None:
-        if isinstance(item, PassingReads):
-            item = item.claim()
-        if isinstance(item, list):
-            fail(item, ReadTimeout("the node stopped before process_read got the read: ask another node"))
+        fail(self._claim(item), ReadTimeout("the node stopped before process_read got the read: ask another node"))
+
+    def _claim(self, item: Any) -> list[Call]:
+        return item.claim() if isinstance(item, PassingReads) else self._queued.pop(id(item), [])
 
     def work(self, item: Any) -> bool:
         is_passing = isinstance(item, PassingReads)
-        calls: list[Call] = item.claim() if is_passing else item
+        calls = self._claim(item)
         key_authorizer = self._key_authorizer
         rules = key_authorizer.rules()
         if rules is not None:
@@ -141,6 +154,7 @@ class _ReadWorker(WorkerThread):
             if call.deadline < now:  # its caller has stopped waiting
                 fail([call], ReadTimeout("the read timed out before process_read got it"))
                 continue
+            start_deadline.set(call.deadline)
             caller = call.caller
             account = caller.account if caller is not None else None
             began = monotonic() if account is not None else 0.0
@@ -168,6 +182,7 @@ class _ReadWorker(WorkerThread):
             if size_bytes > AT_A_TIME_BYTES:
                 self._answer(answered, values, rules)
                 answered, values, size_bytes, value = [], [], 0, b""
+        start_deadline.set(None)
         self._answer(answered, values, rules)
         return False
 

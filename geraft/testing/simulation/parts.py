@@ -163,17 +163,17 @@ class DelayedReaders(ReadWorkers):
     def __init__(self, app: RaftApp, threads: int, *others: Any) -> None:
         super().__init__(app, 0, *others)
         self._read_by = app.process_read
-        self._queued: dict[int, list[Call]] = {}
+        self._delayed: dict[int, list[Call]] = {}
         self._passing: list[PassingReads] = []
         self._number = 0
 
     def read(self, calls: list[Call]) -> None:
         self._number += 1
-        self._queued[self._number] = calls
+        self._delayed[self._number] = calls
         self.server.later(self.server.world.app_seconds(), self._read, self._number)
 
     def _read(self, number: int) -> None:
-        calls = self._queued.pop(number)
+        calls = self._delayed.pop(number)
         finish(calls, [self._read_by(call.message) for call in calls])
 
     def read_past(self, reads: PassingReads) -> None:
@@ -192,7 +192,7 @@ class DelayedReaders(ReadWorkers):
 
     def drop_queue(self) -> None:
         """Fail the queued reads, because real read threads also do not run them when the node ends."""
-        for calls in (*self._queued.values(), *(reads.claim() for reads in self._passing)):
+        for calls in (*self._delayed.values(), *(reads.claim() for reads in self._passing)):
             fail(calls, ReadTimeout("the node stopped before process_read got the read: ask another node"))
 
 
