@@ -126,15 +126,15 @@ def objection_to(
     for answer in answers:
         if answer.is_undecided or answer.store_id == raft.store_id:
             continue
-        if reason := _why_outdated(raft, cluster_id, answer):
+        if reason := _why_superseded(raft, cluster_id, answer, listed.get(raft.id, member.address)):
+            found = Superseded(
+                f'{reason}. See "Another node has newer data than the only voter" in docs/troubleshooting.md'
+            )
+        elif reason := _why_outdated(raft, cluster_id, answer):
             if answer.shows_leader:
                 return Outdated(reason)
             advice = "start the other members with the directories that they had last, or see geraft recover"
             found = found or Doubt(f"{reason}. This node needs a leader to admit it again: {advice}")
-        elif reason := _why_superseded(raft, cluster_id, answer, listed.get(raft.id, member.address)):
-            found = Superseded(
-                f'{reason}. See "Another node has newer data than the only voter" in docs/troubleshooting.md'
-            )
         elif answer.shows_leader and _expects(answer, raft.id, listed.get(raft.id, member.address)):
             conflict = _conflict_with(answer, raft, cluster_id, listed)
             found = conflict if isinstance(conflict, Conflict) else found or conflict
@@ -169,8 +169,8 @@ def _why_outdated(raft: RaftState, cluster_id: str, answer: Standing) -> str:
 
 
 def _why_superseded(raft: RaftState, cluster_id: str, answer: Standing, address: str) -> str:
-    """Return how the answer shows newer data than that of a sole voter with learners; "" if it does not."""
-    if not raft.is_only_voter or not raft.peer_ids or raft.leader_id:
+    """Return how the answer shows newer data than that of a sole voter that does not lead; "" if it does not."""
+    if not raft.is_only_voter or raft.leader_id:
         return ""
     if _is_earlier(raft.configuration.birth_in(cluster_id), answer.birth) and _expects(answer, raft.id, address):
         return (

@@ -3148,7 +3148,7 @@ class ClusterInfoRep(_message.Message):
     seeks_partner: _builtins.bool
     """The node is a learner that wants its vote together with another learner; false before release 0.7.0."""
     commit_index: _builtins.int
-    """As in StatusRep; 0 before release 0.7.0."""
+    """The highest index that the node has known to be committed, also in an earlier run; 0 before release 0.7.0."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property

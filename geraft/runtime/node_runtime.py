@@ -195,7 +195,7 @@ class NodeRuntime:
             self._standing.check(self.spec.advertise)
         except BootstrapRefused:
             if self._standing.is_superseded:  # a later start may find the server with the newer data stopped
-                mark = SupersededMark(parts.storage, parts.identity)
+                mark = SupersededMark(parts.storage, parts.identity, parts.raft.log.last_entry.index)
                 parts.log_writer.run(mark.set, start.left(), start.too_long("marking the log store"))
             raise
 
@@ -217,7 +217,8 @@ class NodeRuntime:
             partial(prepare_store, spec, parts.storage, found, joined_id), start.left(), too_long
         )
         assert state.identity is not None
-        writer.run(SupersededMark(parts.storage, state.identity).refuse_if_set, start.left(), too_long)
+        superseded_mark = SupersededMark(parts.storage, state.identity, state.last_entry.index)
+        writer.run(superseded_mark.refuse_if_set, start.left(), too_long)
         parts.entry.is_undecided = is_undecided(spec, state)
         admission.has_earlier_log = found.last_entry.index > 0
         self._mark = NewcomerMark(parts.storage, state.identity.store_id)

@@ -145,7 +145,7 @@ class NodeServices(Services):
             configuration=encode_configuration(configuration),
             leaderless_seconds=self._parts.raft_signals.leaderless_seconds(),
             undecided=is_undecided,
-            commit_index=self._parts.raft.commit_index,
+            commit_index=max(self._parts.raft.commit_index, self._parts.raft.history.earlier_commit_index),
             seeks_partner=self._parts.entry.seeks_partner and not self._parts.raft.process.is_leaving,
             listed=[pb.Member(id=id, address=address) for id, address in (self._spec.bootstrap or {}).items()],
         )

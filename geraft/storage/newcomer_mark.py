@@ -67,13 +67,13 @@ class DeferralMark(NewcomerMark):
 class SupersededMark(NewcomerMark):
     """Records that another node has newer data than this sole voter.
 
-    The file also contains the cluster id, so a recovery of the store ends its effect.
+    The file also contains the cluster id and the last index of the log, so a recovery or a newer log ends its effect.
     """
 
     _suffix = ".superseded"
 
-    def __init__(self, storage: RaftStorage, identity: Identity) -> None:
-        super().__init__(storage, f"{identity.store_id} {identity.cluster_id}")
+    def __init__(self, storage: RaftStorage, identity: Identity, last_index: int) -> None:
+        super().__init__(storage, f"{identity.store_id} {identity.cluster_id} {last_index}")
 
     def refuse_if_set(self) -> None:
         """Raise BootstrapRefused if the mark is set."""

@@ -64,11 +64,19 @@ class Machines:
             return False  # the node starts again
 
     def wait_until_ready(self) -> None:
-        """Wait for each node. From its first "ready" on, it must be a voter and have the data."""
+        """Wait for each node. From its first "ready" on, it must be a voter and have the data.
+
+        The exception is the second of three machines, which gets its vote with the third (rule 42).
+        """
+        learners = []
         for id, node in self.nodes.items():
             wait_until(f"{id} is ready", lambda id=id: self.is_ready(id))
-            assert node.status().membership == "voter"
+            if node.status().membership != "voter":
+                assert list(self.directory.glob(f"{id}/*.deferred")) or node.status().membership == "voter"
+                learners.append(node)
             assert kv.decode_value(node.read(kv.get("order"), consistency="stale")) == b"1"
+        assert len(learners) <= 1
+        wait_until("all nodes vote", lambda: all(node.status().membership == "voter" for node in learners))
 
     def assert_refuses_writes(self, id: str, reason: str) -> None:
         """Wait until the node reports the reason, and check that a write fails with it."""

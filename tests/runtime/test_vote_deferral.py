@@ -134,17 +134,23 @@ def test_rule_42_recovered_node_yields_only_to_an_old_voter_that_leads(machines:
     assert isinstance(judge([replace(old, listed=machines.listed)]), Conflict)
 
 
-def test_rule_42_older_copy_of_the_only_voter_is_refused(machines: Machines) -> None:
-    start_waiting(machines, "n2")
+@pytest.mark.parametrize("copy_has_learner", [True, False])
+def test_rule_42_older_copy_of_the_only_voter_is_refused(machines: Machines, copy_has_learner: bool) -> None:
+    if copy_has_learner:
+        start_waiting(machines, "n2")
+        machines.stop("n2")
     machines.stop("n1")
     shutil.copytree(machines.directory / "n1", machines.directory / "copy")
     start_first(machines)
+    start_waiting(machines, "n2")
     machines.write("n1")
     machines.nodes["n2"].wait_until_applied(machines.nodes["n1"].read_index())
     machines.empty("n1")
     (machines.directory / "copy").rename(machines.directory / "n1")
+    machines.stop("n2")
+    machines.start("n2")
     with pytest.raises(BootstrapRefused, match="lacks acknowledged writes that n2 has"):
-        start_first(machines)
+        machines.start("n1")
     machines.stop("n2")
     with pytest.raises(BootstrapRefused, match="an earlier start found"):
         start_first(machines)

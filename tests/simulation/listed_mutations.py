@@ -36,7 +36,7 @@ MUTATIONS = (
         "        if own_birth != sender_birth:",
         "        if False:",
         "the log of",
-        296,
+        187,
     ),
     Mutation(
         "a secret that names a cluster founds another",
@@ -52,7 +52,7 @@ MUTATIONS = (
         "len(own.listed) if own.has_secret else",
         "len(own.listed) if False else",
         "has the state of another",
-        241,
+        274,
     ),
     # A member is identified by its name and its log store.
     Mutation(
