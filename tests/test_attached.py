@@ -122,7 +122,7 @@ def test_concurrent_probes_share_one_status_and_ask_only_their_own_node(
     route, flight, status = node._slot().route, _Probes.of(node)._flight, node.status()
 
     def answer_late(timeout_seconds: float) -> Any:
-        wait_until("the other probes wait", lambda: len(flight._flight[1]) == 2)
+        wait_until("the other probes wait", lambda: len(flight._flight.waiters) == 2)
         return status
 
     monkeypatch.setattr(route, "status", Mock(side_effect=answer_late))

@@ -26,7 +26,8 @@ from geraft.errors import (
 )
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
-from geraft.threads.reentry import Runner, sections
+from geraft.threads.reentry import sections
+from geraft.threads.runner import Runner
 from geraft.threads.waiters import Waiter, finish, sleep
 from geraft.transport.clients.seeds import shows_leader
 from geraft.transport.protocol.dialer import TURN_SECONDS

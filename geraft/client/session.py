@@ -12,7 +12,7 @@ from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, NodeStopped, OutcomeUnknown, ProposalDropped, ReentrantCall, SessionExpired
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import holds, monotonic, native_rlock
-from geraft.threads.reentry import Runner
+from geraft.threads.runner import Runner
 from geraft.threads.waiters import Waiter, fail, finish
 
 Attempt = Callable[[CallKind, bytes, SessionWrite, float], Any]

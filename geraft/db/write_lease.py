@@ -39,7 +39,7 @@ from enum import Enum, auto
 
 from geraft.pages.commands import TOKEN_BYTES
 from geraft.threads.native import monotonic
-from geraft.threads.reentry import Runner
+from geraft.threads.runner import Runner
 
 
 class LeasePhase(Enum):

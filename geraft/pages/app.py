@@ -53,9 +53,10 @@ from geraft.pages.snapshots.stream import (
 from geraft.pages.space_use import SpaceUse
 from geraft.pages.state import DatabaseState, Head, Writer
 from geraft.pages.upkeep import FileUpkeep
+from geraft.replicated.fetch_need import FetchNeed
 from geraft.replicated.pending_entries import PendingEntries
 from geraft.replicated.query_time import last_entry_age
-from geraft.replicated.space_needs import FetchNeed, UpkeepRoom
+from geraft.replicated.space_needs import UpkeepRoom
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter

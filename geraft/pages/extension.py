@@ -17,7 +17,8 @@ from geraft.pages.fallback import ReadLog
 from geraft.pages.file_care import FileCare
 from geraft.pages.files.names import FileKind
 from geraft.pages.state import Head
-from geraft.replicated.space_needs import FetchNeed, SpaceNeed, UpkeepRoom
+from geraft.replicated.fetch_need import FetchNeed
+from geraft.replicated.space_needs import SpaceNeed, UpkeepRoom
 from geraft.runtime.extension import AppFiles
 from geraft.simple import SnapshotRepository
 

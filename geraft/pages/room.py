@@ -11,7 +11,8 @@ from geraft.pages.files.appender import file_blocks
 from geraft.pages.files.cleaning import TIGHT_DEAD_SHARE_MAX, cost_bytes, tight_active_dead_blocks
 from geraft.pages.files.page_map import FANOUT
 from geraft.pages.files.store import PageStore
-from geraft.replicated.space_needs import FetchNeed, UpkeepRoom
+from geraft.replicated.fetch_need import FetchNeed
+from geraft.replicated.space_needs import UpkeepRoom
 from geraft.storage.snapshot_repositories import CHUNK_BYTES
 
 SNAPSHOTS_KEPT = 2

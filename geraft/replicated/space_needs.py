@@ -38,19 +38,6 @@ class UpkeepRoom(NamedTuple):
     snapshot_bytes: int = 0
 
 
-class FetchNeed(NamedTuple):
-    """The space that a snapshot of another node takes beside the present state.
-
-    snapshot_bytes: the space in the directory of the snapshots.
-    file_bytes: the space in the app's own files, which are beside the log.
-    install_bytes: the further space that these files take while the stored snapshot is installed.
-    """
-
-    snapshot_bytes: int = 0
-    file_bytes: int = 0
-    install_bytes: int = 0
-
-
 ADDS = SpaceNeed(1.0)
 CHANGES = SpaceNeed(1 / 2)
 """For a command that changes data in place, or whose effect is unknown. It still makes the log grow."""

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.app import RaftApp
 from geraft.errors import StorageCorrupt, StorageError
-from geraft.replicated.space_needs import CHANGES, FetchNeed, SpaceNeed
+from geraft.replicated.fetch_need import FetchNeed
+from geraft.replicated.space_needs import CHANGES, SpaceNeed
 
 if TYPE_CHECKING:  # an app that runs without a node loads neither gevent nor the core
     from geraft.calls.requests import Call

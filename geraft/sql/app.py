@@ -25,7 +25,8 @@ from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
-from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, FetchNeed, SpaceNeed
+from geraft.replicated.fetch_need import FetchNeed
+from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
 from geraft.runtime.extension import NodeExtension, OffersExtras
 from geraft.simple import FileRepository
 from geraft.sql.hashes import hash_sample

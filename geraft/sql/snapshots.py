@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from geraft.errors import StorageFailed
 from geraft.files import open_file, wait_for_disk, write_all
-from geraft.replicated.space_needs import FetchNeed
+from geraft.replicated.fetch_need import FetchNeed
 from geraft.sql.hashes import hash_database
 from geraft.sql.statements import INTERNAL_PREFIX
 

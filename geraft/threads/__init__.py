@@ -8,6 +8,7 @@ native.py           native threads, locks and the monotonic clock; the fork coun
 waiters.py          answers of other threads, and functions posted to a hub
 inbox.py            the input queue of a loop in a hub
 queues.py           a queue and a lock for threads and greenlets
+runner.py           whether a caller would wait for work that it has interrupted
 single_flight.py    one execution for concurrent callers
 hub.py              starts, shares and stops the hubs of nodes and clients
 user_hub.py         the user hub, and calls that must run there

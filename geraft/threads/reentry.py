@@ -9,10 +9,10 @@ only one thread uses, so it never blocks. Unlike a flag, it is reset wherever a 
 
 from __future__ import annotations
 
-from gevent import getcurrent, monkey
+from gevent import monkey
 
 from geraft.errors import ReentrantCall
-from geraft.threads.native import existing_hub, holds, native_ident, native_rlock
+from geraft.threads.native import holds, native_rlock
 
 _NativeLocal = monkey.get_original("_thread", "_local")
 
@@ -34,19 +34,3 @@ def check_not_exclusive() -> None:
     """Raise ReentrantCall if the caller has interrupted the section `exclusive`."""
     if holds(sections.exclusive):
         raise ReentrantCall()
-
-
-class Runner:
-    """The greenlet that creates this object, in order to do work for which other callers may wait."""
-
-    __slots__ = ("_greenlet_id", "_thread")
-
-    def __init__(self) -> None:
-        self._greenlet_id = id(getcurrent())
-        self._thread = native_ident()
-
-    @property
-    def is_interrupted(self) -> bool:
-        """Whether that greenlet can't continue while the caller waits. Ask only while the work is unfinished."""
-        current = getcurrent()
-        return self._thread == native_ident() and (id(current) == self._greenlet_id or current is existing_hub())

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from geraft.errors import ReentrantCall
 from geraft.threads.native import fork_generation, fork_lock
-from geraft.threads.reentry import Runner
+from geraft.threads.runner import Runner
 from geraft.threads.waiters import Waiter, finish
 
 

@@ -20,7 +20,7 @@ from geraft.doctor.faults import faults_in
 from geraft.doctor.survival import survival_of
 from geraft.errors import StorageFailed
 from geraft.files import DiskSpace
-from geraft.replicated.space_needs import FetchNeed
+from geraft.replicated.fetch_need import FetchNeed
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots import fetch_room
 from geraft.runtime.snapshots.fetch_room import Disk, FetchRoom, NoRoomToFetch

@@ -21,7 +21,7 @@ from geraft.app import RaftApp
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageFailed
 from geraft.files import default_reserve_bytes, disk_space, kept_by_fetch, wait_for_disk
-from geraft.replicated.space_needs import FetchNeed
+from geraft.replicated.fetch_need import FetchNeed
 from geraft.runtime.disk_reserve import COPIES, DiskReserve
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
