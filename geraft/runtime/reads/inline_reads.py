@@ -82,6 +82,8 @@ class InlineReader:
 
         only_as_leader: True if a follower forwards the call, and so does not need its own app.
         """
+        if not self._reading and not self.threads.ident:
+            return  # no query can be interrupted, and the app does not share a thread with its callers
         parts = self._parts
         if not self._life.runs_here or (only_as_leader and parts.raft.leadership is None):
             return
