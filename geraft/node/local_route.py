@@ -93,6 +93,11 @@ class LocalRoute(Route):
         if tracing.tracer is not None:
             return self._trace(call, timeout_seconds)
         self._put(call)
+        if kind is CallKind.APPLY and self._inline_reads.blocks_leader:
+            raise OutcomeUnknown(
+                "the write is queued, but can't be answered while its caller blocks the gevent hub: do not repeat it,"
+                " and install a signal handler with gevent.signal_handler"
+            )
         return call.result(timeout_seconds, partial(self._write_timed_out, timeout_seconds))
 
     def write_many(self, batches: list[list[bytes]], timeout_seconds: float) -> list[Any]:

@@ -150,17 +150,18 @@ def test_write_does_not_wait_for_the_open_transaction_of_its_thread(stores: dict
 
 
 @pytest.mark.skipif(not monkey.is_module_patched("threading"), reason="the next test runs it in a patched process")
-def test_write_in_the_hub_that_runs_the_app_is_refused(stores: dict[str, Any]) -> None:
+def test_write_in_the_hub_that_runs_the_app_is_stored_without_a_wait(stores: dict[str, Any]) -> None:
     counts, result = stores["own"].dict(next(names)), AsyncResult()
     counts.incr("rows")
 
     def handler() -> None:
-        with pytest.raises(ReentrantCall) as raised:
+        with pytest.raises(OutcomeUnknown) as raised:
             counts.incr("saves")
         result.set(raised)
 
     gevent.get_hub().loop.run_callback(handler)
     assert result.get().match("gevent.signal_handler")
+    assert counts.incr("saves") == 2
 
 
 @pytest.mark.extended

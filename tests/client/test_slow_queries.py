@@ -28,7 +28,7 @@ class Report(SimpleRaftApp):
     def process_read(self, request: bytes) -> bytes:
         if request:
             runs.append(request)
-            time.sleep(5 * ATTEMPT_SECONDS)
+            time.sleep(5 * ATTEMPT_SECONDS)  # stands for work that outlasts several attempts
         return request
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:

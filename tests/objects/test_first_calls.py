@@ -28,7 +28,7 @@ def test_threads_wait_for_the_one_that_asks(store: Structures, monkeypatch: pyte
 
     def ask_slowly(*arguments: object) -> dict[str, bytes]:
         questions.append(arguments)
-        time.sleep(0.2)
+        time.sleep(0.2)  # stands for slow members, so that other threads arrive during the question
         return {}
 
     monkeypatch.setattr(link, "MEMBER_ANSWER_SECONDS", 0.001)

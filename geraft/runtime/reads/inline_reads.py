@@ -77,6 +77,12 @@ class InlineReader:
             return has_read_lease or leads_alone
         return consistency in LOCAL_CONSISTENCIES and applied_index >= min_index
 
+    @property
+    def blocks_leader(self) -> bool:
+        """Whether this node leads, and the caller has interrupted the gevent hub that runs its app."""
+        threads = self.threads
+        return threads.ident == native_ident() and not threads.includes_caller and bool(self._parts.raft.leadership)
+
     def check_app_can_run(self, read: bytes | None, *, only_as_leader: bool) -> None:
         """Raise ReentrantCall if the app can't serve this read, or a write, until the caller returns.
 
@@ -90,6 +96,8 @@ class InlineReader:
         is_in_query = gevent.getcurrent() in self._reading
         if self.threads.ident == native_ident():
             if not self.threads.includes_caller:
+                if read is None:
+                    return  # the write is applied after the handler, and may be the last save of the program
                 raise ReentrantCall(
                     "this call would block the gevent hub that runs the app, so nothing was written: make it in a"
                     " greenlet, and install a signal handler with gevent.signal_handler"
