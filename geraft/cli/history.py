@@ -219,8 +219,8 @@ def moment_in_node(place: Path, at: datetime) -> Iterator[Moment]:
 def _copy_running_log(path: Path, target: Path) -> None:
     try:
         with (
-            closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as source,
-            closing(sqlite3.connect(target)) as copy,
+            closing(sqlite3.Connection(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as source,
+            closing(sqlite3.Connection(target)) as copy,
             progress_bar("copying the log"),
         ):
             source.backup(copy)

@@ -140,7 +140,7 @@ def _earlier(site: Site, database: str, at: datetime) -> Iterator[Any]:
         with finding as moment:
             export_moment(moment, database, path)
         click.echo(moment.describe(at))
-        with closing(sqlite3.connect(path)) as connection:
+        with closing(sqlite3.Connection(path)) as connection:
             yield connection
 
 

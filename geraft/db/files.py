@@ -297,7 +297,7 @@ def _report_statements(file: apsw.Connection, report: Callable[[], None]) -> Non
 
 def _copy_file(path: str | os.PathLike[str], target: str, timeout: float, report: OnProgress) -> None:
     """Copy the committed content of a database, including the commits in its WAL."""
-    with _reading(path, timeout) as source, closing(sqlite3.connect(target)) as copy:
+    with _reading(path, timeout) as source, closing(sqlite3.Connection(target)) as copy:
         page_bytes = source.execute("PRAGMA page_size").fetchone()[0]
         copy.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         source.backup(
@@ -317,7 +317,8 @@ def _reading(path: str | os.PathLike[str], timeout: float) -> Iterator[sqlite3.C
     file = Path(path).resolve()
     mode, before = _choose_mode(file), file.stat()
     try:
-        with closing(sqlite3.connect(f"{_uri_of(file)}?{mode}", timeout, isolation_level=None, uri=True)) as source:
+        uri = f"{_uri_of(file)}?{mode}"
+        with closing(sqlite3.Connection(uri, timeout=timeout, isolation_level=None, uri=True)) as source:
             source.execute("BEGIN")  # without it, each commit of another program would restart a copy
             source.execute("PRAGMA schema_version").fetchall()
             page_bytes = source.execute("PRAGMA page_size").fetchone()[0]

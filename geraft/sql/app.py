@@ -339,7 +339,7 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
         self._writer.discard()
         connection = self._writer.connection
         if snapshot_index is None:
-            with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as empty:
+            with contextlib.closing(sqlite3.Connection(":memory:", isolation_level=None)) as empty:
                 empty.execute(CREATE_INTERNAL_TABLE)
                 empty.backup(connection)
         else:

@@ -42,7 +42,7 @@ class DeterministicFunctions:
         """
         self.used_now = False
         """Whether a time function was called with 'now' in the running statement."""
-        self.built_in = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        self.built_in = sqlite3.Connection(":memory:", isolation_level=None, check_same_thread=False)
         """A separate connection without replacements, on which SQLite's built-in functions can still be called."""
         self._index = 0
         self._time = LogTime()

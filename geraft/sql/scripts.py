@@ -198,7 +198,7 @@ def _references(tables: list[str]) -> dict[str, set[str]]:
     tables: the CREATE TABLE statements. The result is empty if SQLite can't execute them.
     """
     found: dict[str, set[str]] = {}
-    with closing(sqlite3.connect(":memory:")) as schema:
+    with closing(sqlite3.Connection(":memory:")) as schema:
         try:
             for one in tables:
                 schema.execute(one)

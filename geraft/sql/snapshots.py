@@ -34,7 +34,7 @@ INTERNAL_TABLE = INTERNAL_PREFIX
 def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
     """Open a connection without implicit transactions. mode: "ro", "rw", or "rwc" to create a missing file."""
     uri = f"file:{quote(os.path.abspath(path))}?mode={mode}"
-    return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False, timeout=BUSY_SECONDS)
+    return sqlite3.Connection(uri, uri=True, isolation_level=None, check_same_thread=False, timeout=BUSY_SECONDS)
 
 
 class DatabaseCopy:
@@ -151,7 +151,7 @@ def items_of(snapshot: bytes) -> dict[str, tuple[Any, ...]]:
     """Return the schema and the rows of a snapshot as a dict, keyed by table and row number, for showing where two
     snapshots differ."""
     items: dict[str, tuple[Any, ...]] = {}
-    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+    with contextlib.closing(sqlite3.Connection(":memory:")) as database:
         database.deserialize(snapshot)
         columns = "SELECT type, name, sql FROM sqlite_schema WHERE name <> ?"
         for kind, name, sql in database.execute(columns, (INTERNAL_TABLE,)).fetchall():

@@ -71,7 +71,7 @@ class StoredTimes:
         """
         for table in sorted({table for kind, _, table, sql in schema if _may_store_time(kind, sql)}):
             if self._copies is None:
-                self._copies = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+                self._copies = sqlite3.Connection(":memory:", isolation_level=None, check_same_thread=False)
                 self._copies.executescript("PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON")
             for wanted in ("table", "index"):
                 for kind, _, of_table, sql in schema:

@@ -95,7 +95,7 @@ def has_wal_checksum(header: bytes) -> bool:
 
 
 def connect(database: str, *, uri: bool = False) -> sqlite3.Connection:
-    return sqlite3.connect(
+    return sqlite3.Connection(
         database, timeout=BUSY_TIMEOUT_SECONDS, isolation_level=None, check_same_thread=False, uri=uri
     )
 

@@ -151,7 +151,7 @@ class Trail:
             os.mknod(
                 self.path, 0o600
             )  # SQLite would make it world-readable. Closing a file in use would drop its locks
-        database = Database(sqlite3.connect(self.path, timeout=BUSY_SECONDS))
+        database = Database(sqlite3.Connection(self.path, timeout=BUSY_SECONDS))
         _enable_wal(database)
         if not database.table("acts").exists():
             with _writing(database):
@@ -292,7 +292,7 @@ def verb(words: tuple[str, ...], path: Path, limit: int) -> None:
     from sqlite_utils import Database
 
     try:
-        with closing(Database(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True))) as database:
+        with closing(Database(sqlite3.Connection(f"{path.absolute().as_uri()}?mode=ro", uri=True))) as database:
             found = database.table("commands")
             if found.detect_fts() is None:
                 raise sqlite3.DatabaseError("it has no table of commands")

@@ -122,7 +122,7 @@ def sql_findings() -> list[str]:
 
 
 def test_a_result_that_plain_sqlite_does_not_have_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    connect = sqlite3.connect
+    connect = sqlite3.Connection
 
     def connect_with_a_wrong_function(path: str, **options: Any) -> sqlite3.Connection:
         connection: sqlite3.Connection = connect(path, **options)
@@ -130,7 +130,7 @@ def test_a_result_that_plain_sqlite_does_not_have_is_detected(monkeypatch: pytes
             connection.create_function("substr", 3, lambda *arguments: None, deterministic=True)
         return connection
 
-    monkeypatch.setattr(sqlite3, "connect", connect_with_a_wrong_function)
+    monkeypatch.setattr(sqlite3, "Connection", connect_with_a_wrong_function)
     assert any("differ" in description for description in sql_findings())
 
 

@@ -220,7 +220,7 @@ class SqliteConnection(BaseConnection):
             path = os.path.join(directory, "backup.sqlite3")
             call_translating(self._run, partial(copy_to_file, self._db, name, path), "")
             if not isinstance(target, SqliteConnection):
-                with closing(sqlite3.connect(path)) as copy:
+                with closing(sqlite3.Connection(path)) as copy:
                     copy.backup(target, pages=pages, progress=progress, sleep=sleep)
                 return
             page_count = target._replace_with_file(path)

@@ -24,7 +24,7 @@ class Row(sqlite3.Row):
 @lru_cache(maxsize=256)
 def standard_cursor(description: Description | None) -> sqlite3.Cursor:
     """Return a `sqlite3.Cursor` with the given column description. `sqlite3.Row` reads nothing else from its cursor."""
-    with closing(sqlite3.connect(":memory:")) as connection:
+    with closing(sqlite3.Connection(":memory:")) as connection:
         if not description:
             return connection.cursor()
         names = (column[0].replace('"', '""') for column in description)

@@ -77,7 +77,7 @@ class DatabaseOperations(operations.DatabaseOperations):  # type: ignore[misc]
         """Quote the parameters without a call to the cluster. With DEBUG, Django calls this after each statement, and
         an error here would hide the statement's outcome.
         """
-        with closing(sqlite3.connect(":memory:")) as plain:
+        with closing(sqlite3.Connection(":memory:")) as plain:
             return tuple(plain.execute("SELECT quote(?)", [value]).fetchone()[0] for value in params)
 
 
