@@ -14,6 +14,7 @@ import geraft.db
 import geraft.sql
 from geraft.cli.log import open_tables
 from geraft.structures import Structures
+from geraft.testing.ports import free_addresses
 
 
 def test_internal_connections_bypass_a_wrapper_of_connect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,12 +24,13 @@ def test_internal_connections_bypass_a_wrapper_of_connect(tmp_path: Path, monkey
     monkeypatch.setattr(sqlite3, "connect", wrapper)
     monkeypatch.setattr(sqlite3.dbapi2, "connect", wrapper)
 
-    with geraft.open(tmp_path / "statements", geraft.sql.Database) as database:
+    first, second = free_addresses(2)
+    with geraft.open(tmp_path / "statements", geraft.sql.Database, id="n1", members={"n1": first}) as database:
         database.with_options(timeout_seconds=60).execute("CREATE TABLE dogs (name)")
         database.node.take_snapshot()
         with closing(database.sqlite_utils()) as tables:
             assert "dogs" in tables.table_names()
-    with geraft.open(tmp_path / "pages", Structures) as store:
+    with geraft.open(tmp_path / "pages", Structures, id="n1", members={"n1": second}) as store:
         geraft.db.import_file(store, tmp_path / "old.sqlite3")
     with open_tables(tmp_path / "dump.db") as dump:
         assert "entries" in dump.table_names()
