@@ -240,6 +240,11 @@ class FillingCache(FillReadingCache):
             fills.add(self._place(fill.key), fill)
         return super().replace(others, ttl_seconds) if others else []
 
+    def is_waiting(self, key: str) -> bool:
+        """Return whether a fill of the key waits in the present request."""
+        fills = _open_fills()
+        return fills is not None and self._place(key) in fills.waiting
+
     def _pack(self, key: str, value: Any) -> bytes:
         """Pack an item at its depth in cache_fill, so that the same limits apply. Raises ArgumentRefused."""
         return pack_call(b"", Structures.cache_fill, (self.name, [(key, value)]))

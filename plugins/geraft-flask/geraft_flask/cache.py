@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter, OrderedDict, deque, namedtuple
+from contextvars import ContextVar
 from datetime import date, datetime, timedelta
 from enum import Enum, EnumType
 from functools import lru_cache
@@ -36,7 +37,7 @@ from geraft.objects.registry import by_kind
 from geraft.objects.values import Unserializable, pack
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.structures import Cache, Structures
-from geraft.structures.base.handle import without_stale_reads
+from geraft.structures.base.handle import call_store, checked_ttl, without_stale_reads
 from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import NUMBERS
 from geraft.threads.native import monotonic
@@ -79,9 +80,17 @@ UNSET_THRESHOLD = 500
 THRESHOLD = 100_000
 """Our default for CACHE_THRESHOLD, which leaves room for the sessions of a site."""
 
+VERSION_SUFFIX = "_memver"
+"""The end of the keys under which Flask-Caching stores the versions of memoized functions."""
+
 Timeout = int | float | timedelta | None
 
 _MISSING = object()
+
+_last_versions: ContextVar[tuple[GeraftCache, tuple[str, ...], tuple[Any, ...]] | None] = ContextVar(
+    "geraft_flask last versions", default=None
+)
+"""The cache, the keys and the values of the last read of versions, until the next set of this thread or task."""
 
 
 class _Items(NamedTuple):
@@ -212,7 +221,10 @@ class GeraftCache(BaseCache):
     def get_many(self, *keys: str) -> list[Any]:
         items = self._items()
         found = items.cache.get_many(keys)
-        return [self._value_of(items, key, found.get(key, _MISSING), None) for key in keys]
+        values = [self._value_of(items, key, found.get(key, _MISSING), None) for key in keys]
+        if keys and type(keys[0]) is str and keys[0].endswith(VERSION_SUFFIX):
+            _last_versions.set((self, keys, tuple(values)))  # a copy, as the caller puts new versions into the list
+        return values
 
     def has(self, key: str) -> bool:
         items = self._items()
@@ -309,6 +321,38 @@ class GeraftCache(BaseCache):
             self._cache.delete_many(mapping)
             return [*mapping]
         items = self._items()
+        if unchanged := self._unchanged_versions(mapping):
+            return self._write_versions(items, mapping, unchanged, ttl_seconds)
+        return self._write(items, mapping, ttl_seconds)
+
+    def _unchanged_versions(self, mapping: dict[str, Any]) -> list[str]:
+        """Return the keys for which the mapping has the version that was just read. A read counts for one set."""
+        if (last := _last_versions.get()) is None:
+            return []
+        _last_versions.set(None)
+        cache, keys, values = last
+        if cache is not self or tuple(mapping) != keys:
+            return []
+        return [key for key, value in zip(keys, values, strict=True) if type(value) is str and mapping[key] == value]
+
+    def _write_versions(
+        self, items: _Items, mapping: dict[str, Any], unchanged: list[str], ttl_seconds: float | None
+    ) -> list[str]:
+        """Write the new versions of memoized functions. If there are none, renew the lifetime of the unchanged ones.
+
+        Flask-Caching reads a version and writes it back. Storing it would undo a delete_memoized between the two calls.
+        A renewal beside a new version would cost a second write, and Flask-Caching 2.5 renews both after the miss.
+        """
+        cache = items.cache
+        # A version that waits as a fill gets its lifetime from a new fill, which never overwrites a key.
+        stored = [key for key in unchanged if not (isinstance(cache, FillingCache) and cache.is_waiting(key))]
+        written = self._write(items, {key: value for key, value in mapping.items() if key not in stored}, ttl_seconds)
+        if stored and len(unchanged) == len(mapping):
+            call_store(cache.store.cache_expire.many, [(cache.name, key, checked_ttl(ttl_seconds)) for key in stored])
+        return [key for key in mapping if key in stored or key in written]
+
+    def _write(self, items: _Items, mapping: dict[str, Any], ttl_seconds: float | None) -> list[str]:
+        """Store the values, and return the keys of those that were stored. The other keys are deleted."""
         forms = self._stored_forms(items, mapping)
         if outdated := mapping.keys() - forms:
             items.cache.delete_many(outdated)
