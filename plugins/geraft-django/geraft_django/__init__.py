@@ -10,6 +10,7 @@
 opened      store: the object that the site's processes share, opened at its first use in each of them
 conf        the setting GERAFT
 checks      errors in the settings, for manage.py check
+options     wrong options of caches and task backends, which stop the site at its start
 db          the database backend
 cache       GeraftCache
 fills       the settings that decide which fills of caches wait in their request

@@ -14,7 +14,6 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
-from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections
 from django.dispatch import Signal
 from django.tasks import TaskContext, TaskResult, TaskResultStatus
@@ -40,6 +39,7 @@ from geraft.structures.queueing.task_support import (
     traceback_of,
 )
 from geraft_django.opened import own_name, store
+from geraft_django.options import check_task_options
 
 log = Logger(__name__)
 
@@ -79,9 +79,8 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
+        check_task_options(alias, self.options)
         seconds = self.options.get("RESULT_SECONDS", RESULT_SECONDS)
-        if seconds is not None and (type(seconds) not in (int, float) or not seconds > 0):
-            raise ImproperlyConfigured(f"RESULT_SECONDS of TASKS[{alias!r}] must be a number above 0, not {seconds!r}")
         self._result_seconds = None if seconds == math.inf else seconds
         self._attempts_max = self.options.get("ATTEMPTS_MAX", ATTEMPTS_MAX)
         self._unknown = UnknownTasks()
