@@ -11,19 +11,20 @@
     def visit():
         return str(current_geraft.dict("visits").incr("all"))
 
-extension     Geraft, current_geraft
-settings      GERAFT_DIRECTORY and the others
-site_nodes    the node that the settings describe, with or without the extension
-proxies       the objects behind Flask's proxies
-own_writes    the cookie that lets visitors see their own writes
-answers       HTTP responses for errors of geraft
-databases     the site's node and requests, for SQLAlchemy and geraft.db
-uploads       save, open, delete and send for uploaded files
-pages         health, readiness, status and metrics
-commands      flask geraft COMMAND
-cache         for Flask-Caching, Flask-Session and other users of cachelib caches
-fills         the part of a request in which the fills of caches wait
-rate_limits   for Flask-Limiter
+extension       Geraft, current_geraft
+settings        GERAFT_DIRECTORY and the others
+site_nodes      the node that the settings describe, with or without the extension
+proxies         the objects behind Flask's proxies
+own_writes      the cookie that lets visitors see their own writes
+answers         HTTP responses for errors of geraft
+databases       the site's node and requests, for SQLAlchemy and geraft.db
+uploads         save, open, delete and send for uploaded files
+pages           health, readiness, status and metrics
+commands        flask geraft COMMAND
+cache           for Flask-Caching, Flask-Session and other users of cachelib caches
+fills           the part of a request in which the fills of caches wait
+rate_limits     for Flask-Limiter
+backend_checks  wrong options of these backends, and packages that are too old for them
 """
 
 from contextlib import suppress

@@ -21,7 +21,7 @@ from enum import Enum, EnumType
 from functools import lru_cache
 from time import time as wall_clock
 from types import ModuleType
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, SupportsFloat, cast
 
 from cachelib import BaseCache
 from flask import Flask, current_app, has_app_context
@@ -41,6 +41,7 @@ from geraft.structures.base.handle import call_store, checked_ttl, without_stale
 from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import NUMBERS
 from geraft.threads.native import monotonic
+from geraft_flask.backend_checks import check_name_and_store
 from geraft_flask.extension import object_of, own_name, secret_keys_of
 from geraft_flask.fills import batch_fills_of, batching_names
 from geraft_flask.proxies import without_proxy
@@ -112,8 +113,8 @@ class GeraftCache(BaseCache):
     maxsize: the number of items above which the oldest ones are removed; 0 for no limit.
     secret_key: the key that signs the values. The default is the site's SECRET_KEY, or no key if you pass a store.
     signed_only: treat values without a valid signature as missing, including values written by releases before 0.3.0.
-    Without this option, anyone with access to the cluster can forge a value, such as a session. With it, calls raise
-    ConfigError if there is no key.
+    Without this option, anyone with access to the cluster can forge a value, such as a session. With it, a missing key
+    raises ConfigError.
     batch_fills: write the sets that follow misses in a GET or HEAD request as one entry, when its view has returned.
 
     Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code in this
@@ -129,6 +130,7 @@ class GeraftCache(BaseCache):
     _keeps_types = False
     """Whether the cache skips values that would be read back as another type."""
     _limit_setting = "maxsize"
+    _timeout_setting = "default_timeout"
 
     def __init__(
         self,
@@ -142,6 +144,15 @@ class GeraftCache(BaseCache):
         signed_only: bool = False,
         batch_fills: bool = False,
     ) -> None:
+        check_name_and_store(name, store)
+        if type(maxsize) is not int or not 0 <= maxsize < 2**64:
+            raise ConfigError(f"{self._limit_setting} must be a positive int, or 0 for no limit, not {maxsize!r}")
+        if not _is_duration(default_timeout):
+            raise ConfigError(
+                f"{self._timeout_setting} must be a number of seconds, or 0 for no expiry, not {default_timeout!r}"
+            )
+        if signed_only and store is not None and not secret_key:
+            raise ConfigError("signed_only needs a key: pass secret_key to a cache with its own store")
         super().__init__(0 if default_timeout == math.inf else default_timeout)
         if not isinstance(secret_key, str | bytes | None):
             raise ConfigError(f"secret_key must be text or bytes, not {type(secret_key).__name__}")
@@ -174,7 +185,7 @@ class GeraftCache(BaseCache):
             if pickles is None and (secret_keys := secret_keys_of(app)):
                 pickles = SignedPickles(SALT, secret_keys)
         if pickles is None and self._signed_only:
-            raise ConfigError("signed_only needs a key: set SECRET_KEY, or secret_key for a cache with its own store")
+            raise ConfigError("signed_only needs a key: set SECRET_KEY")
         return _Items(self._cache_in(store, name), pickles)
 
     def _cache_in(self, store: Structures, name: str) -> SiteCache:
@@ -389,6 +400,10 @@ class GeraftCache(BaseCache):
         return self.inc(key, -delta)
 
 
+def _is_duration(value: object) -> bool:
+    return isinstance(value, timedelta) or (isinstance(value, SupportsFloat) and not math.isnan(value))
+
+
 def _unpickled(items: _Items, key: str, signed: Any) -> Any:
     """Verify and unpickle a signed value. If the pickle holds the value converted to plain types, convert it back.
     Raises BadSignature."""
@@ -562,6 +577,7 @@ class _CacheOfSite(GeraftCache):
 
     _keeps_types = True
     _limit_setting = "CACHE_THRESHOLD"
+    _timeout_setting = "CACHE_DEFAULT_TIMEOUT"
 
     def __init__(self, app: Flask, name: str, **options: Any) -> None:
         super().__init__(name, **options)

@@ -10,19 +10,31 @@ Only strategies that count in windows are supported.
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from math import floor
 from typing import Any
 
 from flask import current_app
-from limits.storage import SlidingWindowCounterSupport, Storage
-from limits.storage.base import TimestampedSlidingWindow
+from limits.storage import Storage
 
 from geraft.errors import GeraftError
 from geraft.frameworks.site_cache import SiteCache, add_up
 from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import without_stale_reads
+from geraft_flask.backend_checks import check_name_and_store
 from geraft_flask.extension import object_of, own_name
 from geraft_flask.proxies import without_proxy
+
+try:
+    from limits.storage.base import SlidingWindowCounterSupport, TimestampedSlidingWindow
+except ImportError:  # limits before 4.1 has no sliding window counter
+
+    class SlidingWindowCounterSupport:  # type: ignore[no-redef]
+        pass
+
+    class TimestampedSlidingWindow:  # type: ignore[no-redef]
+        pass
+
 
 STORAGE_URI = "geraft://"
 
@@ -45,7 +57,8 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
         name: str = "rate limits",
         **options: Any,
     ) -> None:
-        super().__init__(uri, wrap_exceptions, **options)
+        check_name_and_store(name, store)
+        super().__init__(uri, wrap_exceptions=wrap_exceptions, **options)
         self._store = store
         self._name = name
         self._last_cache: tuple[Structures, SiteCache] | None = None
@@ -66,8 +79,13 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
             last = self._last_cache = store, SiteCache(without_stale_reads(store), name)
         return last[1]
 
-    def incr(self, key: str, expiry: float, amount: int = 1) -> int:
-        return add_up(self._counts, key, amount, expiry)
+    def incr(self, key: str, expiry: float, amount: int = 1, *, elastic_expiry: bool = False) -> int:
+        """Add to a counter, and return the sum. limits before 5 passes elastic_expiry, which restarts the window."""
+        count = add_up(self._counts, key, amount, expiry)
+        if elastic_expiry:
+            with suppress(KeyError):  # the window has just ended
+                self._counts.expire(key, expiry)
+        return count
 
     def get(self, key: str) -> int:
         return int(self._counts.get(key, 0))
