@@ -34,7 +34,7 @@ from django.urls import include
 
 def add(request, name):
     Group.objects.create(name=name)
-    return HttpResponse(default_storage.url(default_storage.save(f"{name}.txt", ContentFile(name))))
+    return HttpResponse(default_storage.url(default_storage.save(f"public/{name}.txt", ContentFile(name))))
 
 def names(request):
     return HttpResponse(" ".join(Group.objects.order_by("id").values_list("name", flat=True)))
@@ -132,7 +132,7 @@ def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machin
 
     first.start(old)
     first.wait_until_ready()
-    assert first.get("/add/alone") == "/media/alone.txt"
+    assert first.get("/add/alone") == "/media/public/alone.txt"
     alone = first.manage(old, "geraft", "status", "--check")
     assert alone.returncode == 1 and "n3" in alone.stdout + alone.stderr
     for machine in spares:
@@ -144,14 +144,14 @@ def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machin
         machine.start(new)
         machine.wait_until_ready()
     shutil.rmtree(old)
-    assert first.get("/add/deployed") == "/media/deployed.txt"
+    assert first.get("/add/deployed") == "/media/public/deployed.txt"
 
     first.kill()
     shutil.rmtree(first.directory)
     for machine in spares:
         assert wait_until("a spare machine answers", lambda one=machine: one.get("/names"), 60) == "alone deployed"
-        assert [machine.get(f"/media/{name}.txt") for name in ("alone", "deployed")] == ["alone", "deployed"]
-    assert spares[0].get("/add/survived") == "/media/survived.txt"
+        assert [machine.get(f"/media/public/{name}.txt") for name in ("alone", "deployed")] == ["alone", "deployed"]
+    assert spares[0].get("/add/survived") == "/media/public/survived.txt"
 
 
 @pytest.mark.linux

@@ -14,7 +14,8 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
-from django.urls import Resolver404, get_script_prefix, resolve
+from django.core.files.storage import storages
+from django.urls import Resolver404, URLResolver, get_resolver, get_script_prefix, resolve
 from django.views import static
 
 from geraft.backups.settings import ContinuousBackup
@@ -51,6 +52,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         *_stale_sessions(given),
         *_middleware(given),
         *_uploads(),
+        *_copies_of_uploads(),
         *_backup(given),
         *_dbbackup(),
     ]
@@ -182,21 +184,53 @@ def _uploads() -> Iterator[CheckMessage]:
         prefix = str(url).removeprefix(get_script_prefix()).strip("/")
         if not _has_view_for_uploads(prefix):
             arguments = "" if alias == "default" else f', {{"storage": "{alias}"}}'
-            pattern = f'path("{prefix or "media"}/<path:name>", geraft_django.storage.serve{arguments})'
+            route = f"^{prefix or 'media'}/(?P<name>public/.+)"
             yield Warning(
                 f"no view serves the uploads at {url}, and a web server can't, as they are not in MEDIA_ROOT",
-                hint=f"Put {pattern} first into urlpatterns" + ("." if prefix else ', and set MEDIA_URL = "media/".'),
+                hint="geraft's view checks no permissions: with an open URL pattern, it serves every upload to anybody."
+                f' To serve only the folder public/, put re_path(r"{route}", geraft_django.storage.serve{arguments})'
+                " first into urlpatterns"
+                + ("." if prefix else ', and set MEDIA_URL = "media/".')
+                + ' If all uploads are private, add "geraft.W010" to SILENCED_SYSTEM_CHECKS instead.',
                 id="geraft.W010",
             )
 
 
 def _has_view_for_uploads(prefix: str) -> bool:
-    """Return whether a URL below the prefix has a view of its own, other than Django's view for files on the disk."""
-    try:
+    """Return whether some or all URLs below the prefix have a view of their own, other than Django's view for files on
+    the disk."""
+    catch_all = None
+    with suppress(Resolver404):
         match = resolve(posixpath.join("/", prefix, "folder/picture.png"))
-    except Resolver404:
-        return False
-    return match.func is not static.serve and prefix in match.route.replace("\\", "")
+        if match.func is not static.serve and prefix in match.route.replace("\\", ""):
+            return True
+        catch_all = match.route.removeprefix("^")
+    for route, pattern in _routes(get_resolver()):
+        if route == catch_all:
+            break  # It hides the later patterns.
+        takes_names = route.replace("\\", "").startswith(f"{prefix}/") and pattern.pattern.regex.groups
+        if takes_names and pattern.callback is not static.serve:
+            return True
+    return False
+
+
+def _routes(resolver: URLResolver, start: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield each URL pattern with its whole route, in the order in which Django tries them."""
+    for one in resolver.url_patterns:
+        route = start + str(one.pattern).removeprefix("^")
+        if isinstance(one, URLResolver):
+            yield from _routes(one, route)
+        else:
+            yield route, one
+
+
+def _copies_of_uploads() -> Iterator[CheckMessage]:
+    for alias, entry in settings.STORAGES.items():
+        if entry.get("BACKEND") == STORAGE and "copies_directory" in entry.get("OPTIONS", {}):
+            try:
+                storages[alias]._copies()
+            except ConfigError as error:
+                yield Error(f"the OPTIONS of the storage {alias!r}: {error}", id="geraft.E010")
 
 
 def _backup(given: SiteSettings) -> Iterator[CheckMessage]:

@@ -1,11 +1,12 @@
 """GeraftStorage, which keeps uploaded files in the cluster, and the view that serves them (docs/uploads.md).
 
 STORAGES = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}, "staticfiles": ...}
-urlpatterns = [..., path("media/<path:name>", geraft_django.storage.serve)]
+urlpatterns = [..., re_path(r"^media/(?P<name>public/.+)", geraft_django.storage.serve)]
 """
 
 import io
 import logging
+import os
 import re
 import sys
 import warnings
@@ -18,12 +19,14 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 from django import db, http
+from django.conf import settings
 from django.core import exceptions, files
 from django.core.files.storage import FileSystemStorage, Storage, storages
 from django.db.models.fields.files import FieldFile
 from django.utils import cache, deconstruct
 from django.views.decorators.http import require_safe
 
+from geraft.db.upload_copies import COPIES_BYTES_MAX, UploadCopies
 from geraft.db.upload_names import fits, shortened
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads, uploads_of_site
 from geraft_django import opened
@@ -40,12 +43,16 @@ class GeraftStorage(Storage):  # type: ignore[misc]
     base_url: the URL at which `serve` is installed; by default MEDIA_URL.
     bytes_max: the size limit of a file. A larger one raises CommandTooLarge.
     allow_overwrite: whether `save` replaces a file of the same name, instead of choosing another name.
+    copies_directory: a local directory for the read-only copies that `path` returns. Without it, files have no path.
+    copies_bytes_max: the total size above which the least recently used copies are removed.
     """
 
     database: str = "uploads"
     base_url: str | None = None
     bytes_max: int | str = BYTES_MAX
     allow_overwrite: bool = False
+    copies_directory: str | os.PathLike[str] | None = None
+    copies_bytes_max: int | str = COPIES_BYTES_MAX
 
     @property
     def uploads(self) -> Uploads:
@@ -54,8 +61,35 @@ class GeraftStorage(Storage):  # type: ignore[misc]
             return shared_uploads(None, self.database, self.bytes_max)
         return uploads_of_site(opened.store(), self.database, self.bytes_max)
 
+    def path(self, name: str) -> str:
+        """Return the path of a read-only local copy of the current content. Writes to it are never replicated.
+
+        The path of a missing file can be neither read nor created. Without the option copies_directory, the method
+        raises NotImplementedError, by which packages detect a remote storage.
+        """
+        if (copies := self._copies()) is None:
+            raise NotImplementedError(
+                "an upload in the cluster has no local path. To get the path of a read-only copy, set"
+                ' "copies_directory": "/var/tmp" in the OPTIONS of the storage'
+            )
+        return copies.path(self.uploads, self._name_of(name))
+
+    def _copies(self) -> UploadCopies | None:
+        """Return the local copies, if the storage has any. Raises ConfigError for invalid options."""
+        if self.copies_directory is None:
+            return None
+        sources = [one[1] if isinstance(one, list | tuple) else one for one in settings.STATICFILES_DIRS]
+        served = [settings.MEDIA_ROOT, settings.STATIC_ROOT, *sources]
+        return UploadCopies(self.copies_directory, self.database, self.copies_bytes_max, served)
+
+    def _name_of(self, name: str) -> str:
+        """Return the normal form of a name. As in FileSystemStorage, a result of `path` may stand for the name."""
+        if self.copies_directory and os.path.isabs(name) and (copies := self._copies()):
+            name = copies.name_of(name)
+        return _cleaned(name)
+
     def _open(self, name: str, mode: str = "rb") -> files.File:
-        return StoredFile(self, _cleaned(name), mode).open()
+        return StoredFile(self, self._name_of(name), mode).open()
 
     def _save(self, name: str, content: files.File) -> str:
         return self.write(name, content, overwrite=self.allow_overwrite, rename=self.get_available_name)
@@ -81,23 +115,23 @@ class GeraftStorage(Storage):  # type: ignore[misc]
         return not (max_length and len(name) > max_length) and (self.allow_overwrite or not self.exists(name))
 
     def delete(self, name: str) -> None:
-        self.uploads.delete(_cleaned(name))
+        self.uploads.delete(self._name_of(name))
 
     def exists(self, name: str) -> bool:
-        return self.uploads.exists(_cleaned(name))
+        return self.uploads.exists(self._name_of(name))
 
     def listdir(self, path: str) -> tuple[list[str], list[str]]:
         return self.uploads.listdir(_cleaned(path))
 
     def size(self, name: str) -> Any:
-        return Upload(self.uploads, _cleaned(name)).size
+        return Upload(self.uploads, self._name_of(name)).size
 
     def url(self, name: str | None) -> Any:
         return FileSystemStorage(base_url=self.base_url).url(name)
 
     def get_modified_time(self, name: str) -> Any:
         """Return the time of the last save. It is also the time of creation and of access, as reads write nothing."""
-        return FileSystemStorage()._datetime_from_timestamp(Upload(self.uploads, _cleaned(name)).modified)
+        return FileSystemStorage()._datetime_from_timestamp(Upload(self.uploads, self._name_of(name)).modified)
 
     get_created_time = get_accessed_time = get_modified_time
 
@@ -210,8 +244,13 @@ def _warn_of_unclosed_file(name: str) -> None:
 def serve(request: http.HttpRequest, name: str, storage: str = "default") -> http.HttpResponseBase:
     """Respond with a file, or with one range of it. The view checks no permissions.
 
+    Anybody gets every file whose name the URL pattern accepts. A name with the component ".." becomes a 404, so that it
+    can't leave the folder with which it begins.
+
     storage: the key of a GeraftStorage in STORAGES.
     """
+    if ".." in os.fspath(name).split("/"):
+        raise http.Http404(f"the name {name!r} leaves its folder")
     try:
         file = Upload(storages[storage].uploads, clean_name(name, http.Http404))
     except FileNotFoundError as error:

@@ -12,7 +12,7 @@ pytest.importorskip("apsw", reason="make .venv/dev installs it")
 
 from django.core.checks import run_checks
 from django.test import override_settings
-from django.urls import path, re_path
+from django.urls import include, path, re_path
 from django.views import static
 from geraft_django import store
 from geraft_django.storage import serve
@@ -59,6 +59,7 @@ def test_start_in_the_project_warns_with_several_members(
 
 
 SERVED = path("media/<path:name>", serve)
+PUBLIC = re_path(r"^media/(?P<name>public/.+)", serve)
 
 
 @pytest.mark.parametrize(
@@ -67,6 +68,11 @@ SERVED = path("media/<path:name>", serve)
         ("/media/", [SERVED], True),
         ("media/", [re_path(r"^media/(.*)", lambda request, name: serve(request, name))], True),
         ("https://cdn.example/media/", [], True),
+        ("/media/", [PUBLIC], True),
+        ("/media/", [PUBLIC, re_path("^media/(?P<path>.*)$", static.serve)], True),
+        ("/media/", [path("media/", include([path("logos/<name>", lambda request, name: None)]))], True),
+        ("/media/", [re_path("^media/(?P<path>.*)$", static.serve), PUBLIC], False),
+        ("/media/", [path("media/contact", lambda request: None)], False),
         ("/media/", [], False),
         ("/files/", [SERVED], False),
         ("", [SERVED], False),
@@ -78,6 +84,33 @@ def test_check_finds_uploads_without_a_view(url: str, patterns: list[Any], is_se
     storages = {alias: {"BACKEND": "geraft_django.storage.GeraftStorage"} for alias in ("default", "private")}
     found = reported(STORAGES=storages, MEDIA_URL=url, ROOT_URLCONF=type("Urls", (), {"urlpatterns": patterns}))
     assert found == ([] if is_served else ["geraft.W010"])
+
+
+def test_advice_for_uploads_warns_and_names_a_public_folder() -> None:
+    storages = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}}
+    with override_settings(STORAGES=storages, MEDIA_URL="/media/", ROOT_URLCONF=type("Urls", (), {"urlpatterns": []})):
+        (warning,) = run_checks(tags=["geraft"])
+    assert "every upload to anybody" in warning.hint
+    assert str(PUBLIC.pattern) in warning.hint
+
+
+@pytest.mark.parametrize(
+    ("directory", "size", "is_valid"),
+    [
+        ("media-copies", "1 GiB", True),
+        ("media", 1, False),
+        ("static/copies", 1, False),
+        ("assets", 1, False),
+        (True, 1, False),
+        ("copies", "much", False),
+        ("copies", None, False),
+    ],
+)
+def test_check_finds_wrong_options_for_copies(directory: Any, size: Any, is_valid: bool) -> None:
+    options = {"copies_directory": directory, "copies_bytes_max": size}
+    storages = {"private": {"BACKEND": "geraft_django.storage.GeraftStorage", "OPTIONS": options}}
+    found = reported(STORAGES=storages, MEDIA_ROOT="media", STATIC_ROOT="static", STATICFILES_DIRS=[("a", "assets")])
+    assert found == ([] if is_valid else ["geraft.E010"])
 
 
 @pytest.mark.parametrize(("url", "expected"), [("/srv/backup", []), ("oci://bucket/site", ["geraft.W011"])])

@@ -422,8 +422,36 @@ def test_settings_and_urls_of_the_manual_serve_a_file(node: None) -> None:
         exec(code, {}, given)
     urls = type("Urls", (), {"urlpatterns": given["urlpatterns"][1:]})
     with override_settings(STORAGES=given["STORAGES"], MEDIA_URL=given["MEDIA_URL"], ROOT_URLCONF=urls):
-        name = storages["default"].save("manual.txt", ContentFile("text"))
+        name = storages["default"].save("public/manual.txt", ContentFile("text"))
         assert Client().get(storages["default"].url(name)).getvalue() == b"text"
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/move-a-django-site.md", "docs/uploads.md"])
+def test_urls_of_the_manual_serve_only_the_public_folder(storage: Any, page: str) -> None:
+    text = (Path(__file__).resolve().parents[3] / page).read_text()
+    given: dict[str, Any] = {"urlpatterns": []}
+    exec(re.findall(r"```python\n(# urls\.py\n.*?)```", text, re.DOTALL)[0], given)
+    for name in "public/a..b", "publications/a", "secret":
+        storage.save(name, ContentFile("text"))
+    with override_settings(ROOT_URLCONF=type("Urls", (), {"urlpatterns": given["urlpatterns"][-1:]})):
+        assert Client().get("/media/public/a..b").getvalue() == b"text"
+        for name in "secret", "publications/a", "public/../secret", "public/%2e%2e%2fsecret", "public/..%5csecret":
+            assert Client().get(f"/media/{name}").status_code == 404, name
+
+
+def test_path_needs_its_option_and_stands_for_the_name(storage: Any, tmp_path: Path) -> None:
+    name = storage.save("logos/a.png", ContentFile(DIGITS))
+    with pytest.raises(NotImplementedError, match="copies_directory"):
+        storage.path(name)
+    storage = GeraftStorage(storage.database, copies_directory=tmp_path)
+    copy = storage.path(name)
+    assert (Path(copy).read_bytes(), content_of(storage, copy), storage.size(copy)) == (DIGITS, DIGITS, 10)
+    assert (storage.exists(copy), storage.path(copy)) == (True, copy)
+    for outside in "../a", tmp_path / name, f"{copy}/../../../a":
+        with pytest.raises(SuspiciousFileOperation):
+            storage.path(outside)
+    storage.delete(copy)
+    assert (storage.exists(name), storage.exists(storage.path(name))) == (False, False)
 
 
 def test_files_are_read_with_the_consistency_lease_of_the_site(storage: Any) -> None:

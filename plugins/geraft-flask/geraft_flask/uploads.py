@@ -4,11 +4,13 @@ Functions raise ValueError for an invalid name, and the errors of geraft.db.
 """
 
 import io
+import os
 from typing import IO, cast
 
-from flask import abort, request
+from flask import abort, current_app, request
 from werkzeug import Response, wsgi
 
+from geraft.db.upload_copies import COPIES_BYTES_MAX, UploadCopies
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, uploads_of_site
 from geraft_flask.extension import current_geraft
 
@@ -28,13 +30,33 @@ def open(name: str) -> io.BufferedReader:
     return io.BufferedReader(Upload(files(), name), CHUNK_BYTES)
 
 
+def path(
+    name: str, *, copies_directory: str | os.PathLike[str] = "/var/tmp", copies_bytes_max: int | str = COPIES_BYTES_MAX
+) -> str:
+    """Return the path of a read-only local copy of the current content. Writes to it are never replicated.
+
+    The path of a missing file can be neither read nor created.
+
+    copies_directory: a local directory for the copies. Raises ConfigError if it lies in a static folder.
+    copies_bytes_max: the total size above which the least recently used copies are removed.
+    """
+    served = [one.static_folder for one in (current_app, *current_app.blueprints.values())]
+    return UploadCopies(copies_directory, "uploads", copies_bytes_max, served).path(files(), name)
+
+
 def delete(name: str) -> None:
     """Delete the file if it exists."""
     files().delete(name)
 
 
 def send(name: str) -> Response:
-    """Respond with the file, or with one range of it. A missing file or an invalid name becomes a 404."""
+    """Respond with the file, or with one range of it. A missing file or an invalid name becomes a 404.
+
+    The function checks no permissions. A name with the component ".." is invalid here, so that it can't leave the
+    folder with which it begins.
+    """
+    if ".." in os.fspath(name).split("/"):
+        abort(404)
     try:
         file = Upload(files(), name)
     except (FileNotFoundError, ValueError):

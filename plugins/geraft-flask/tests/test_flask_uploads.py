@@ -22,6 +22,7 @@ from flask import Flask
 from geraft_flask import Geraft, uploads
 
 from geraft.db.link import DatabaseLink
+from geraft.errors import ConfigError
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow  # the first test starts a node
@@ -47,6 +48,21 @@ def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Flask]:
 
 def post(app: Flask, name: str, content: bytes) -> Any:
     return app.test_client().post("/media/", data={"file": (io.BytesIO(content), name)})
+
+
+def test_view_of_the_manual_serves_only_the_public_folder(app: Flask) -> None:
+    with app.app_context():
+        uploads.save("secret", io.BytesIO(b"text"))
+    for name in "secret", "../secret", "a/%2e%2e/..%2fsecret":
+        assert app.test_client().get(f"/media/{name}").status_code == 404, name
+
+
+def test_file_is_read_by_a_path_outside_the_static_folder(app: Flask, tmp_path: Path) -> None:
+    with app.app_context():
+        uploads.save("logo.png", io.BytesIO(b"logo"))
+        assert Path(uploads.path("logo.png", copies_directory=tmp_path)).read_bytes() == b"logo"
+        with pytest.raises(ConfigError, match="everybody"):
+            uploads.path("logo.png", copies_directory=f"{app.static_folder}/copies")
 
 
 def test_file_is_saved_opened_and_deleted(app: Flask) -> None:
