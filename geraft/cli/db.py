@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from geraft.storage.base import RaftStorage, StoredState
     from geraft.storage.disk import DiskStorage
 
+DEFAULT_CLASS = "geraft.structures:Structures"
+
 
 @click.group(cls=VerbGroup)
 def db() -> None:
@@ -78,7 +80,8 @@ def _node_options(verb: Verb) -> Verb:
             "factory",
             type=AppFactoryParam(),
             default=None,
-            help="Class of the node, such as geraft.structures:Structures. Needed if no process runs the node.",
+            help=f"Class of the node, such as {DEFAULT_CLASS}. Needed if no process runs the node, except"
+            " for the export of a site without a class of its own.",
         ),
         make_timeout_option(30.0, "Time limit for the start of the node, and for the wait for a lock."),
         tls_option,
@@ -182,7 +185,10 @@ def export(
     if at is not None or source is not None:
         return _export_earlier(file, name, data_dir, force, at, source, key_file)
     consistency: Literal["linearizable", "stale"] = "stale" if stale else "linearizable"
-    with _opened(data_dir, factory, timeout_seconds, may_create=False) as store, progress_bars() as show:
+    with (
+        _opened(data_dir, factory, timeout_seconds, may_create=False, only_reads=True) as store,
+        progress_bars() as show,
+    ):
         size_bytes = export_file(store, file, name, overwrite=force, consistency=consistency, on_progress=show)
     click.echo(one_line(f"database {name}: exported {size_bytes} bytes to {click.format_filename(file)}"))
 
@@ -245,7 +251,12 @@ def _require_apsw() -> None:
 
 @contextmanager
 def _opened(
-    data_dir: Path | None, factory: Callable[[], Any] | None, timeout_seconds: float, *, may_create: bool
+    data_dir: Path | None,
+    factory: Callable[[], Any] | None,
+    timeout_seconds: float,
+    *,
+    may_create: bool,
+    only_reads: bool = False,
 ) -> Iterator[Any]:
     """Open the node directory, and yield its replicated object.
 
@@ -253,6 +264,7 @@ def _opened(
     node runs in this process. SQLite errors within the block are converted to Failed.
 
     may_create: whether to create the node of a web site if it has never run.
+    only_reads: whether the command writes nothing, and so may take the class of a site's node from its data.
     """
     from geraft.client import Client
     from geraft.node.directory_client import ask_node_of
@@ -284,7 +296,7 @@ def _opened(
                 raise Failed(f"the node of {directory} has just stopped: run the command again")
             store = _attach(directory, status, timeout_seconds)
         elif site is not None:
-            store = _run_for_variables(replace(site, timeout_seconds=timeout_seconds), storage, factory)
+            store = _run_for_variables(replace(site, timeout_seconds=timeout_seconds), storage, factory, only_reads)
         else:
             store = _run(directory, storage, factory, timeout_seconds)
     with store:
@@ -329,19 +341,27 @@ def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None
     return opening.open(directory, factory, id=id, secret="", tls=tls, timeout_seconds=timeout_seconds)
 
 
-def _run_for_variables(site: Site, storage: DiskStorage, factory: Callable[[], Any] | None) -> Any:
+def _run_for_variables(site: Site, storage: DiskStorage, factory: Callable[[], Any] | None, only_reads: bool) -> Any:
     """Run the node of the variables GERAFT_* in this process, and return the replicated object.
 
-    The factory is required as for _run, except for a new cluster of one node, which has no commands to skip. The node
-    ends with the command, because the site's code may have further settings.
+    The factory is required as for _run, with two exceptions: a new cluster of one node has no commands to skip, and a
+    reading command accepts data of Structures. The node ends with the command, because the site's code may have further
+    settings.
     """
+    from geraft.frameworks.own_class import has_own_class
+
     is_new = not os.path.exists(storage.path)
-    if factory is None and (not is_new or site.join or len(site.members or ()) > 1):
-        raise _missing_class(site.directory)
+    if factory is None:
+        if has_own_class(site.directory):
+            raise _missing_class(site.directory, "MODULE:CLASS")
+        founds_lone_node = is_new and not site.join and len(site.members or ()) <= 1
+        if not (founds_lone_node or only_reads):
+            raise _missing_class(site.directory)
     app = _make_structures(factory or site.app)
     if not is_new:
         with open_log_store(Path(storage.path)) as (store, state):
-            _check_class(app, store, state)
+            if not _check_class(app, store, state) and factory is None:
+                raise _missing_class(site.directory)
         if site.is_alone and state.configurations:
             check_members(site.node_id(), state.configurations[-1][1].members, site.directory)
     elif factory is None:
@@ -351,21 +371,19 @@ def _run_for_variables(site: Site, storage: DiskStorage, factory: Callable[[], A
     return replace(site, app=factory or site.app, role="own").open()
 
 
-def _missing_class(directory: str) -> Failed:
-    return Failed(
-        f"no process runs the node of {directory}: start it, or name its class, as in"
-        " --app geraft.structures:Structures"
-    )
+def _missing_class(directory: str, example: str = DEFAULT_CLASS) -> Failed:
+    return Failed(f"no process runs the node of {directory}: start it, or name its class, as in --app {example}")
 
 
-def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> None:
-    """Check that the app's class matches the data in the store, and raise if it does not.
+def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> bool:
+    """Raise unless the app's class matches the store. Return whether the store has data of that class or a database.
 
     The app must be able to load the newest snapshot. Without a snapshot, the calls in the log must name the app's
     class. A node makes a similar check, but its error does not name --app.
     """
     from geraft.core.entries import EntryKind
     from geraft.objects import method_calls
+    from geraft.pages.commands import is_database_request
     from geraft.pages.snapshots.references import split_reference
     from geraft.pages.snapshots.stream import decode_snapshot
     from geraft.replicated.encoding import decode_session_write
@@ -377,17 +395,20 @@ def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> No
         if (name := class_name_in([structures])) and name != app.kind._geraft_name:
             raise Failed(f"the snapshot is of a {name}, not of a {app.kind._geraft_name}: {advise_app(name)}")
         app.restore(structures)
-        return
-    other = ""
+        return True
+    other, has_database = "", False
     for batch in read_batches(storage, state.first_index, state.last_entry.index):
         for command in batch.commands:
             write = decode_session_write(command) if batch.kind is EntryKind.SESSION else None
-            for call in method_calls(command if write is None else write[3]):
+            request = command if write is None else write[3]
+            has_database = has_database or is_database_request(request)
+            for call in method_calls(request):
                 if call.owner == app.kind._geraft_name:
-                    return
+                    return True
                 other = call.owner
     if other:
         raise Failed(f"the log has calls of the class {other}, not of {app.kind._geraft_name}: {advise_app(other)}")
+    return has_database
 
 
 def _make_structures(factory: Callable[[], Any]) -> ObjectApp:

@@ -24,14 +24,19 @@ def mark_own_class(directory: str) -> None:
         os.close(open_file(os.path.join(directory, MARKER), os.O_WRONLY | os.O_CREAT))
 
 
-def check_default_class(directory: str) -> None:
-    """Raise ConfigError if the node of the directory has run another class than Structures.
+def has_own_class(directory: str) -> bool:
+    """Return whether the node of the directory has run another class than Structures.
 
     Scripts and releases before 0.6.0 write no marker, but their nodes record the outcomes of a user's commands.
     """
     snapshots = storage_in(directory).snapshots_path
     has_outcomes = any(glob(name, root_dir=snapshots) for name in ("outcomes-*", FINGERPRINTS_FILE))
-    if has_outcomes or os.path.exists(os.path.join(directory, MARKER)):
+    return has_outcomes or os.path.exists(os.path.join(directory, MARKER))
+
+
+def check_default_class(directory: str) -> None:
+    """Raise ConfigError if the node of the directory has run another class than Structures."""
+    if has_own_class(directory):
         raise ConfigError(
             f"the node of {directory} has a class of its own, which the settings do not name: call Geraft(app, CLASS)"
             " or init_app(app) before the first use of the database or the cache"

@@ -127,6 +127,8 @@ def test_data_of_another_class_is_neither_run_nor_restored_as_structures(run: Ru
         run("db import old.sqlite3")
         run("backup monday")
     with pytest.raises(Failed, match="name its class"):
+        run("db drop default --yes")
+    with pytest.raises(Failed, match="repeat the command with --app MODULE:Shop"):
         run("db export copy")
     with pytest.raises(Failed, match="repeat the command with --app MODULE:Shop"):
         run("db export copy --app geraft.structures:Structures")
@@ -135,6 +137,17 @@ def test_data_of_another_class_is_neither_run_nor_restored_as_structures(run: Ru
     assert not Path("new/n1").exists()
     run(f"restore monday --app {__name__}:Shop", DIRECTORY="new/n1")
     assert "exported" in run(f"db export copy --app {__name__}:Shop", DIRECTORY="new/n1")
+
+
+@pytest.mark.slow
+def test_export_needs_the_class_only_if_the_site_has_its_own(run: Run) -> None:
+    pytest.importorskip("apsw", reason="make .venv/dev installs it")
+    run("db import old.sqlite3")
+    assert "exported 8192 bytes" in run("db export copy")
+    with Site("n1", Grown).open() as store:
+        store.sell()
+    with pytest.raises(Failed, match="--app MODULE:CLASS"):
+        run("db export second")
 
 
 @pytest.mark.slow
