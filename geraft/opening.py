@@ -14,6 +14,7 @@ from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.names import check_id, checked_addresses, checked_members, is_loopback, join_address, split_address
 from geraft.node.opened_node import AppUsed, OpenedNode
+from geraft.node.opener import Opener
 from geraft.node.own_id import own_id
 from geraft.node.raft_node import RaftNode
 from geraft.node.spawning import PREPARATIONS, Launcher, Step, own_launch
@@ -112,6 +113,7 @@ def open(
     role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
     backup: ContinuousBackup | str | None = None,
+    _opener: Opener | None = None,
 ) -> Any:
     """Start the node of a data directory, or attach to the process that already runs that node.
 
@@ -191,7 +193,15 @@ def open(
             "listen": listen,
             "advertise": advertise,
         }
-        options = {"config": config, "secret": "", "tls": tls, "insecure": insecure, "any_port": any_port}
+        options: dict[str, Any] = {
+            "config": config,
+            "secret": "",
+            "tls": tls,
+            "insecure": insecure,
+            "any_port": any_port,
+        }
+        if _opener is not None:  # the node process outlives this one, and so must not report its secret keys
+            options["_opener"] = _opener._replace(site_keys=())
         start = partial(open, directory, app, **places, **options, timeout_seconds=timeout_seconds, backup=backup)
         launcher = Launcher(storage_in(directory), start, partial(_preparations, app))
     edit_check = EditCheck(directory, apps.app_class)
@@ -210,6 +220,7 @@ def open(
         abilities=partial(abilities_of, apps.kind),
         launcher=launcher,
         backup=backup,
+        opener=_opener,
     ).start()
     edit_check.on_opened(node, may_run_node=role != "attach")
     if launcher is not None:

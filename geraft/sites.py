@@ -6,10 +6,10 @@ SiteSettings converts and checks the values that a framework provides. `Site` op
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple
 
 from geraft.backups.settings import KEEP_DAYS, SEGMENT_SECONDS, ContinuousBackup
 from geraft.config import Config, typed, typed_number, typed_path
@@ -113,6 +113,9 @@ class Site:
     setting_format: str = "GERAFT_{}"
     backup: ContinuousBackup | None = None
 
+    _opener: ClassVar[str] = "site"
+    """The value of Opener.kind."""
+
     @property
     def is_alone(self) -> bool:
         """Whether the settings name no other node."""
@@ -191,15 +194,21 @@ class Site:
         except ConfigError as error:
             raise ConfigError(str(error)) from None  # without the frames, whose variables hold parts of the secret
 
-    def open(self) -> Any:
+    def open(self, site_keys: Sequence[str] = ()) -> Any:
         """Run the node, or connect to the process that runs it, and return the site's replicated object. Blocks and
-        raises like geraft.open()."""
+        raises like geraft.open().
+
+        site_keys: the entries that this process adds to NodeStatus.site_keys.
+        """
         from geraft import opening
+        from geraft.node.opener import Opener, fingerprint
 
         for call in BEFORE_OPEN:
             call(self)
         open: Callable[..., Any] = opening.open  # its overloads need to know the class of the app
         id = self.node_id()
+        places = sorted((self.members or {}).items()), self.join, self.listen, self.advertise
+        settings = fingerprint(places, self.insecure, self.config or Config(), self.role == "spawn", self.backup)
         return open(
             self.directory,
             self.app,
@@ -216,6 +225,7 @@ class Site:
             role=self.role,
             timeout_seconds=self.timeout_seconds,
             backup=self.backup,
+            _opener=Opener(self._opener, settings, site_keys),
         )
 
     def seeds(self) -> tuple[str, ...]:

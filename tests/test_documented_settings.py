@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from geraft.config import MIB, Config, is_same_on_all, is_tunable
+from geraft.settings.misspelt import KNOWN_NAMES
 from geraft.sites import SETTING_NAMES, SiteSettings
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -105,3 +106,4 @@ def test_every_environment_variable_is_documented() -> None:
     of_sites = {f"GERAFT_{name}" for name in SETTING_NAMES}
     documented = {*rows_under("Plugin settings"), *rows_under("Environment variables")}
     assert documented - of_sites == in_source - of_sites
+    assert {f"GERAFT_{name}" for name in KNOWN_NAMES} == documented | of_sites

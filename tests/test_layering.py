@@ -22,7 +22,7 @@ TOOLKIT = [
     "runtime",
     "simple client backups node service",
 ]
-APPLICATIONS = "objects opening structures kv sql pages db sites"
+APPLICATIONS = "objects opening structures kv sql pages db sites settings"
 TOOLS = ["geraft recovery words webhook web frameworks doctor", "testing admin", "cli __main__"]
 TIERS = [tier.split() for tier in (*TOOLKIT, APPLICATIONS, *TOOLS)]
 """The packages and root modules, from the bottom up. Each may import its own tier and the lower ones, without cycles.

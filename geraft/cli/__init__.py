@@ -101,7 +101,13 @@ class SiteVerbGroup(LazyVerbGroup):
         self, context: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name, verb, rest = super().resolve_command(context, args)
-        if os.environ.get("GERAFT_DIRECTORY") and name and context.obj is None and not context.resilient_parsing:
+        if not name or context.obj is not None or context.resilient_parsing:
+            return name, verb, rest
+        if any(variable.startswith("GERAFT_") for variable in os.environ):
+            from geraft.settings.misspelt import warn_of_misspelt_variables
+
+            warn_of_misspelt_variables()
+        if os.environ.get("GERAFT_DIRECTORY"):
             from geraft.cli.site_defaults import use_site_variables
 
             use_site_variables(context, name, verb, rest)

@@ -57,12 +57,10 @@ def _needs_target(verb: click.Command | None, arguments: Sequence[str], parent: 
 
 def _site_in_environment() -> Site:
     """Return the site that the variables describe, with the default class. Raises ConfigError."""
-    from geraft.sites import SETTING_NAMES, SiteSettings
+    from geraft.settings.reader import read_site_settings
     from geraft.structures import Structures
 
-    # Nodes and clients read the secret from the environment themselves.
-    values = {name: os.environ.get(f"GERAFT_{name}") for name in SETTING_NAMES if name != "SECRET"}
-    return SiteSettings.read(values).of_node(Structures)
+    return read_site_settings({}).of_node(Structures)
 
 
 def check_members(node_id: str, stored_ids: Collection[str], holder: str) -> None:

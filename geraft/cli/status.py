@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -25,8 +26,10 @@ from geraft.admin.picture import databases_of, error_of, leader_of, newest_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
-from geraft.doctor.faults import Fault, confirm_faults, describe_backup, faults_in
+from geraft.doctor.faults import Fault, NamedBackup, confirm_faults, describe_backup, faults_in
 from geraft.doctor.survival import survival_of
+from geraft.errors import ConfigError
+from geraft.node.opener import backup_id_of
 from geraft.runtime.reports.status import counted
 
 COLUMNS = {
@@ -64,8 +67,8 @@ def status(
 
     Exits with 1 if no node answers. --check also fails without a leader that has a quorum, and for two clusters, two
     leaders, a running member without its vote, a listed machine that is no member, different states, a nearly full
-    disk, a disk without room to catch up after an absence, and a continuous backup that fails or is more than a minute
-    behind. It asks twice before it fails.
+    disk, a disk without room to catch up after an absence, a site with different SECRET_KEYs, and a continuous backup
+    that is not made, fails or is more than a minute behind. It asks twice before it fails.
 
     \b
     Example
@@ -193,10 +196,10 @@ def examine(
         is_settled = any(map(_leads_a_quorum, nodes)) or all("error" in node for node in nodes)
         if must_survive and not survival_of(nodes, leader_of(nodes)).survives:
             is_settled = False
-        listed_ids = _listed_by_site(seeds, group)
-        if is_settled and not faults_in(nodes, listed_ids):
+        listed_ids, backup = _listed_by_site(seeds, group), _backup_of_site(seeds, group)
+        if is_settled and not faults_in(nodes, listed_ids, backup):
             return nodes, []
-        return confirm_faults(nodes, survey, listed_ids)
+        return confirm_faults(nodes, survey, listed_ids, backup)
 
 
 def _listed_by_site(seeds: tuple[str, ...], group: str) -> list[str]:
@@ -208,6 +211,17 @@ def _listed_by_site(seeds: tuple[str, ...], group: str) -> list[str]:
     if site is None or not site.members or group:
         return []
     return [id for id, address in site.members.items() if address in seeds]
+
+
+def _backup_of_site(seeds: tuple[str, ...], group: str) -> NamedBackup | None:
+    """Return the backup in the settings of the site, if the command runs for the cluster of a site with a backup."""
+    site = current_site()
+    if site is None or site.backup is None or group or set(seeds).isdisjoint(site.seeds()):
+        return None
+    node_id = ""
+    with suppress(ConfigError):
+        node_id = site.node_id() if site.has_store() else ""
+    return NamedBackup(backup_id_of(site.backup), node_id)
 
 
 def _print_table(nodes: list[dict[str, Any]]) -> None:

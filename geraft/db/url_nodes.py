@@ -21,9 +21,10 @@ from geraft.errors import ConfigError
 from geraft.names import check_id
 from geraft.node.opened_node import OpenedNode
 from geraft.node.url_marker import URL_MARKER, create_url_marker
+from geraft.settings.reader import site_variables
+from geraft.settings.url_sites import read_url_settings, site_of_url
 from geraft.simple import SimpleRaftApp
-from geraft.sites import NODE_FINDERS, Site, SiteNode, members_in, read_setting
-from geraft.storage.identity_file import read_identity
+from geraft.sites import NODE_FINDERS, Site, SiteNode, SiteSettings
 from geraft.storage.store_lock import is_held
 from geraft.structures import Structures
 from geraft.threads.native import monotonic
@@ -36,7 +37,7 @@ ATTACH_SECONDS = 2.0
 """How long to wait for another process to start running the node, for example during a takeover."""
 POLL_SECONDS = 0.05
 
-_opened: dict[str, ProcessLocal[OpenedNode]] = {}
+_opened: dict[str, ProcessLocal[SiteNode]] = {}
 """The nodes that URLs have opened, by the real path of their directory."""
 
 
@@ -83,29 +84,26 @@ class UrlNode(NamedTuple):
                 " install geraft-flask and create the site with GERAFT_DIRECTORY first, name a directory as in"
                 ' geraft:///srv/shop/n1, or pass connect_args={"store": store}'
             )
-        return SiteNode(_opened.setdefault(directory, ProcessLocal()).get(self._open))
+        return _opened.setdefault(directory, ProcessLocal()).get(self._open)
 
     def stop(self) -> None:
         """Stop using the directory in this process, if a URL has opened it. The next `get` opens it again."""
         opened = _opened.pop(self.directory and os.path.realpath(self.directory), None)
-        if opened is not None and (node := opened.made()) is not None:
-            node.stop()
+        if opened is not None and (made := opened.made()) is not None:
+            made.node.stop()
 
-    def _open(self) -> OpenedNode:
-        listed = self.members or os.environ.get("GERAFT_MEMBERS", "")
-        site = Site(
-            self.directory,
-            self._class(),
-            self.id or os.environ.get("GERAFT_ID", ""),
-            members_in(listed) if listed else None,
-            tls_dir=self.tls or os.environ.get("GERAFT_TLS_DIR", ""),
-            role=self.role or read_setting("ROLE", os.environ.get("GERAFT_ROLE")) or "",
-            setting_format="the URL parameter id",
-        )
+    def _open(self) -> SiteNode:
+        options = {"ID": self.id, "MEMBERS": self.members, "TLS_DIR": self.tls, "ROLE": self.role}
+        settings = read_url_settings(self.directory, options, "the URL parameter", general_names=options)
+        # A script must ask for weaker reads in its own URL.
+        return SiteNode(self._open_node(settings), "lease" if settings.consistency == "lease" else "linearizable")
+
+    def _open_node(self, settings: SiteSettings) -> OpenedNode:
+        app = self._class()
         names = self._file_names()
-        is_for_cluster = bool(listed or os.environ.get("GERAFT_JOIN"))
+        is_for_cluster = bool(settings.members or settings.join or "JOIN" in site_variables())
         if not names and not is_for_cluster:
-            return self._found(site)
+            return self._found(site_of_url(settings, app))
         storage = opening.storage_in(self.directory)
         has_log = os.path.exists(storage.path)
         if not has_log and URL_MARKER not in names and not os.path.exists(storage.lock_path):
@@ -114,18 +112,14 @@ class UrlNode(NamedTuple):
                     f"{self.directory} holds other files but no node: correct the URL, or name an empty directory."
                     " If the node's log was moved away, put it back"
                 )
-            if not (self.app and listed):
+            if not (self.app and (settings.members or settings.join)):
                 raise ConfigError(
                     f"{self.directory} is empty, and a new node must run the same class as the other members: start"
                     " the site first, or name the members and add app=geraft.structures:Structures to the URL"
                 )
         if not self.app and (is_for_cluster or URL_MARKER not in names):
-            return self._attach(site, storage.lock_path)
-        if site.members or read_identity(storage.path) is None:
-            return _node_of(site.open())
-        # Without a list the stored members apply. A list of this node alone could replace them.
-        options: dict[str, Any] = {"id": site.node_id(), "tls": site.tls_dir or None, "role": site.role}
-        return _node_of(opening.open(self.directory, site.app, any_port=True, **options))
+            return self._attach(settings, storage.lock_path)
+        return _node_of(site_of_url(settings, app).open())
 
     def _class(self) -> Any:
         if not self.app:
@@ -159,7 +153,7 @@ class UrlNode(NamedTuple):
             create_url_marker(self.directory)
         return _node_of(site.open())
 
-    def _attach(self, site: Site, lock_path: str) -> OpenedNode:
+    def _attach(self, settings: SiteSettings, lock_path: str) -> OpenedNode:
         deadline = monotonic() + ATTACH_SECONDS
         while not is_held(lock_path):
             if monotonic() > deadline:
@@ -168,9 +162,8 @@ class UrlNode(NamedTuple):
                     " by adding its class to the URL, as in app=geraft.structures:Structures"
                 )
             sleep(POLL_SECONDS)
-        return opening.open(
-            self.directory, _AnyApp, id=site.node_id(), members=site.members, tls=site.tls_dir or None, role="attach"
-        )
+        node: OpenedNode = site_of_url(settings._replace(role="attach"), _AnyApp).open()
+        return node
 
 
 class _AnyApp(SimpleRaftApp):

@@ -1,6 +1,6 @@
 """Faults that a cluster hides while it accepts writes: a second cluster, a second leader, a member without its vote, a
 listed machine that is no member, a nearly full disk, a disk without room to catch up, a continuous backup that is
-behind.
+behind or is not made, a site with different secret keys.
 
 `geraft status --check`, `geraft doctor` and the web page report them. A member that is down is no such fault.
 """
@@ -12,7 +12,10 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
 from typing import Any
+
+from geraft.node.opener import NO_BACKUP, misses_backup
 
 CONFIRM_SECONDS = 1.0
 """Pause before the second survey. It is longer than a leadership transfer, or the confirmation of a started node."""
@@ -42,16 +45,30 @@ class Fault:
         return f"{self.about}: {self.message}"
 
 
+@dataclass(frozen=True)
+class NamedBackup:
+    """The backup in the settings of the site for which a command runs.
+
+    id: the value that NodeStatus.backup_id should have.
+    node_id: the node of the command's machine; "" if the machine has none.
+    """
+
+    id: str
+    node_id: str
+
+
 def confirm_faults(
-    nodes: Nodes, survey: Callable[[], Nodes], listed_ids: Collection[str] = ()
+    nodes: Nodes, survey: Callable[[], Nodes], listed_ids: Collection[str] = (), backup: NamedBackup | None = None
 ) -> tuple[Nodes, list[Fault]]:
     """Pause and repeat the survey that gave `nodes`. Return its new result, and the faults that both results show."""
     time.sleep(CONFIRM_SECONDS)
-    suspected, nodes = faults_in(nodes, listed_ids), survey()
-    return nodes, [fault for fault in faults_in(nodes, listed_ids) if fault in suspected]
+    suspected, nodes = faults_in(nodes, listed_ids, backup), survey()
+    return nodes, [fault for fault in faults_in(nodes, listed_ids, backup) if fault in suspected]
 
 
-def faults_in(nodes: Sequence[Mapping[str, Any]], listed_ids: Collection[str] = ()) -> list[Fault]:
+def faults_in(
+    nodes: Sequence[Mapping[str, Any]], listed_ids: Collection[str] = (), backup: NamedBackup | None = None
+) -> list[Fault]:
     """Return the faults in one result of survey_members(). Some may be harmless states that pass within a moment.
 
     listed_ids: machines that should be members, besides those that the nodes list.
@@ -88,7 +105,41 @@ def faults_in(nodes: Sequence[Mapping[str, Any]], listed_ids: Collection[str] = 
         if leader.get("backup_error") or leader.get("backup_age_seconds", 0) > BACKUP_SECONDS_MAX:
             advice = "see the log of the leader. If you have ended this backup, run geraft feed drop geraft-backup"
             faults.append(Fault("cluster", "its continuous backup is behind", describe_backup(leader), advice))
-    return faults
+        faults += _missing_backups(leader, members, backup)
+    return [*faults, *_different_keys(members)]
+
+
+def _missing_backups(
+    leader: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]], backup: NamedBackup | None
+) -> Iterator[Fault]:
+    """Yield the site's node unless it makes the site's backup, and the leader if it leaves a backup to other nodes."""
+    summary = "it does not make the continuous backup"
+    advice = "set the same BACKUP_URL on every machine, and restart all processes that use the node (docs/backups.md)"
+    makers = [node["id"] for node in nodes if node.get("backup_id", "") not in ("", NO_BACKUP)]
+    for node in nodes:
+        is_unsaved = node is leader and node["id"] not in makers and not describe_backup(node)
+        if backup is not None and (is_unsaved or (node["id"] == backup.node_id and misses_backup(node, backup.id))):
+            yield Fault(node["id"], summary, f"process {node['process_id']} runs it without the site's URL", advice)
+        elif makers and is_unsaved:
+            yield Fault(node["id"], summary, f"it leads, and has no URL although {makers[0]} has one", advice)
+
+
+def _different_keys(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
+    """Yield the sites for which two machines have no secret key in common. A key in the fallbacks counts too."""
+    sites: dict[str, dict[str, set[str]]] = {}
+    for node in nodes:
+        for entry in node.get("site_keys", ()):
+            key, _, site = entry.partition(" ")
+            sites.setdefault(site, {}).setdefault(node["id"], set()).add(key)
+    advice = (
+        "give all machines the same SECRET_KEY, and restart the site. If these are different sites, name each in its"
+        " setting SITE (docs/configuration.md)"
+    )
+    for site, keys in sites.items():
+        pairs = [f"{one} and {other}" for one, other in combinations(keys, 2) if keys[one].isdisjoint(keys[other])]
+        if pairs:
+            detail = f"{pairs[0]} share no logins, sessions or caches"
+            yield Fault("cluster", f"the machines of the site {site} have different SECRET_KEYs", detail, advice)
 
 
 def describe_backup(node: Mapping[str, Any]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from geraft.common.logs import Logger
@@ -22,15 +22,17 @@ def open_store(
     app: Callable[[], Any],
     code_directories: Iterable[str | os.PathLike[str]],
     is_serving: Callable[[], bool],
+    site_keys: Sequence[str] = (),
 ) -> Any:
     """Run the site's node or attach to it, and return its object. Blocks and raises like geraft.open().
 
     code_directories: directories of the site's code, in which the node's directory should not lie.
     is_serving: a function that returns whether this process has begun a request, and so waits for no first leader.
+    site_keys: the result of mark_site_keys(). The keys themselves would appear in the variables of a traceback.
     """
     if settings.has_several_members and (risk := settings.risk_of_deploys(code_directories)):
         log.warning("%s", risk)
-    opened = settings.of_node(app).open()
+    opened = settings.of_node(app).open(site_keys)
     if app is not Structures:
         mark_own_class(settings.directory)
     if settings.has_several_members or settings.listen:  # other machines may have joined at that address

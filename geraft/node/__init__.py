@@ -12,6 +12,7 @@ own_id           the id of a node, from its directory or from the addresses of t
 store_binding    decides whether a server belongs to that cluster
 takeover         how another process continues the node when its owner dies
 candidates       the processes that could run the node, and which of them is the fittest
+opener           the fingerprints by which processes and machines compare their settings
 spawning         the role "spawn": starts a process for the node, and ends it when it has no users
 process_users    the users of that process, and how the last one leaves
 gunicorn_master  distinguishes the stop of gunicorn from a reload

@@ -19,7 +19,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
-from geraft.common.this_process import describe_this_process, is_shell_or_command, is_web_server, seconds_until_lasting
+from geraft.common.this_process import (
+    COMMAND_SECONDS,
+    describe_this_process,
+    is_shell_or_command,
+    is_web_server,
+    seconds_until_lasting,
+)
 from geraft.files import DIRECTORY_MODE, FILE_MODE, close_now, give_to_owner, open_file, pass_on, write_all
 from geraft.names import printable
 from geraft.storage.disk import DiskStorage
@@ -62,6 +68,8 @@ class Candidate(NamedTuple):
     launch: the digest of the node process that the process would start, or that it is (see spawning.py); else "".
     users: for a node process, the tokens of the processes for which it goes on running.
     lasting_after_seconds: the time after opened_at from which the process is expected to go on running.
+    has_backup: whether the process would make a continuous backup; None for a release before 0.7.0.
+    opener, settings, site_keys: the fields of the process's Opener (see opener.py).
     """
 
     token: str
@@ -79,6 +87,27 @@ class Candidate(NamedTuple):
     launch: str = ""
     users: Sequence[str] = ()
     lasting_after_seconds: float = 0.0
+    has_backup: bool | None = None
+    opener: str = ""
+    settings: str = ""
+    site_keys: Sequence[str] = ()
+
+    @property
+    def is_service(self) -> bool:
+        """Whether the process is neither a shell, nor a command, nor a migration."""
+        return self.lasting_after_seconds < COMMAND_SECONDS
+
+    def lacks_settings_of(self, other: Candidate) -> bool:
+        """Return whether the other process should run the node, because this one misses settings of the site.
+
+        Only services are compared, because a command ends soon, and a hand-over could interrupt its work. An app
+        without abilities is never handed over.
+        """
+        if not (self.is_service and other.is_service and self.abilities):
+            return False
+        if self.has_backup != other.has_backup:
+            return self.has_backup is False and other.has_backup is True
+        return (self.opener, other.opener) == ("url", "site") and self.settings != other.settings
 
     def methods(self) -> tuple[set[str], set[str]]:
         """Return two sets: the commands and the queries that the process supports.
@@ -112,7 +141,8 @@ def fittest(candidates: Sequence[Candidate]) -> list[Candidate]:
         best = max(best, other)  # changes only to a strict superset
     fit = [one for one, its in zip(fit, methods, strict=True) if its == best]
     has_server = any(one.is_server and not one.is_command for one in fit)
-    return [one for one in fit if not (has_server and one.is_command)]
+    fit = [one for one in fit if not (has_server and one.is_command)]
+    return [one for one in fit if not any(map(one.lacks_settings_of, fit))]
 
 
 def why_none_runs(storage: DiskStorage) -> str:
@@ -133,15 +163,18 @@ class Candidacy:
 
     abilities: a function that returns the commands, queries and types that this process supports.
     launch: the value of Candidate.launch.
+    fields: the values of further fields of the record.
     """
 
-    def __init__(self, storage: DiskStorage, abilities: Callable[[], Iterable[str]], launch: str = "") -> None:
+    def __init__(
+        self, storage: DiskStorage, abilities: Callable[[], Iterable[str]], launch: str = "", **fields: Any
+    ) -> None:
         self._storage = storage
         self._abilities = abilities
         token, process = f"{os.getpid()}-{os.urandom(4).hex()}", describe_this_process()
         self.is_of_command = is_shell_or_command() and any(abilities())  # other apps may not start a second node
         self.own = Candidate(token, process, time.time(), launch=launch, lasting_after_seconds=seconds_until_lasting())
-        self.own = self.own._replace(is_command=self.is_of_command, is_server=is_web_server())
+        self.own = self.own._replace(is_command=self.is_of_command, is_server=is_web_server(), **fields)
         self._guard = native_rlock()
         self._lock: FileLock | None = None
         self._is_withdrawn = False
@@ -151,6 +184,9 @@ class Candidacy:
         self._given_at: dict[str, float] = {}
         """Times at which this process last handed the node over, by the token of the receiving process."""
         self._deferred: tuple[Candidate, float] | None = None
+        self._seen_tokens: set[str] = set()
+        self._seen: list[Candidate] = []
+        """The records at the time when a process last came or left. Only their constant fields are current."""
 
     def update(self, **changes: Any) -> None:
         """Write the record with these fields changed."""
@@ -198,8 +234,9 @@ class Candidacy:
     def ask_if_preferred(self, timeout_seconds: float) -> None:
         """Block, at most for timeout_seconds, if the process that runs the node is about to give it up for this one.
 
-        That holds for a process of another user than the store's owner, for a command, and for a node process without
-        users, until it accepts this process as one. The first calls would otherwise meet old code or the hand-over.
+        That holds for a process of another user than the store's owner, for a command, for a process that lacks the
+        settings of this one, and for a node process without users, until it accepts this process as one. The first
+        calls would otherwise meet old code or the hand-over.
         """
         own = self.own
 
@@ -208,7 +245,8 @@ class Candidacy:
             users = {token for each in present for token in each.users}
             counted = [each.token for each in present if not (each.is_command and own.is_server)]
             is_unused = bool(present) and users.isdisjoint(counted)
-            return one.owns_store and not (one.is_command and own.is_server) and not is_unused
+            gives_way = (one.is_command and own.is_server) or one.lacks_settings_of(own)
+            return one.owns_store and not gives_way and not is_unused
 
         if own.owns_store:
             self.ask_for(is_enough, timeout_seconds)
@@ -247,21 +285,36 @@ class Candidacy:
 
     # While running the node
 
+    def note_arrivals(self) -> None:
+        """Read the records of the other processes if one has come or left since the last call."""
+        with suppress(OSError), _directory_of(self._storage) as directory:
+            tokens = set(filter(TOKEN.fullmatch, os.listdir(directory)))
+            if tokens != self._seen_tokens:
+                self._seen_tokens, self._seen = tokens, self.all()
+
+    def site_keys(self) -> tuple[str, ...]:
+        """Return the value of NodeStatus.site_keys, without blocking. An operator's shell may have any key."""
+        return tuple(sorted({key for one in (self.own, *self._seen) if one.is_service for key in one.site_keys}))
+
     def choose_successor(self, *, needs_newer_class: bool) -> Candidate | None:
         """Return a more suitable process to which the node should be handed over now; None if there is no reason for
         a hand-over, or no such process.
 
         An explicit request from another process always leads to a hand-over. The other reasons are needs_newer_class,
-        that this process's user does not own the store, and that this process is a command. These reasons persist, so
-        they select the same process at most once in AGAIN_SECONDS.
+        that this process's user does not own the store, that this process is a command, and that it lacks the settings
+        of another process. These reasons persist, so they select the same process at most once in AGAIN_SECONDS.
         """
         is_asked = _remove(self._storage, REQUEST)
-        if not is_asked and not needs_newer_class and self.own.owns_store and not self.own.is_command:
+        own = self.own
+        may_give_way = not own.owns_store or own.is_command or any(map(own.lacks_settings_of, self._seen))
+        if not (is_asked or needs_newer_class or may_give_way):
             return None
         fitter = self._fitter_among(self.all())
         if fitter is None:
             return None
-        is_preferred = fitter.owns_store > self.own.owns_store or fitter.is_command < self.own.is_command
+        is_preferred = (
+            fitter.owns_store > own.owns_store or fitter.is_command < own.is_command or own.lacks_settings_of(fitter)
+        )
         if is_asked or ((needs_newer_class or is_preferred) and _is_due(self._given_at.get(fitter.token))):
             self._given_at[fitter.token] = monotonic()
             return fitter

@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import asdict
 from functools import partial
 from typing import Any, Self, cast
 
@@ -38,6 +39,7 @@ from geraft.node.backup_process import BackupProcess
 from geraft.node.candidates import Candidacy
 from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
+from geraft.node.opener import Opener, backup_id_of, misses_backup
 from geraft.node.process_users import leaving_at_exit, wait_until_saved
 from geraft.node.raft_node import RaftNode
 from geraft.node.signal_listener import SignalListener
@@ -45,6 +47,7 @@ from geraft.node.spawning import Launcher, own_launch
 from geraft.node.takeover import OfferResult, cancel_takeover, wait_to_take_over
 from geraft.pb import geraft_pb2 as pb
 from geraft.plugins import load_plugins_once
+from geraft.runtime.reports.status import NodeStatus
 from geraft.security.tls import Tls
 from geraft.storage.disk import DiskStorage
 from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
@@ -87,7 +90,7 @@ class OpenedNode(NodeMethods):
     directory again at its first call. If the parent was running the node at the time of the fork, the child only sends
     calls to the node, and never takes it over.
 
-    Hand-over: in four cases the process that runs the node hands it over to a more suitable process. The former process
+    Hand-over: in five cases the process that runs the node hands it over to a more suitable process. The former process
     keeps using the node, by sending its calls to the new process.
 
     1. The process that runs the node has a replicated class without the command, command version, parameter or query
@@ -96,6 +99,8 @@ class OpenedNode(NodeMethods):
        process has.
     3. The Unix user who owns the log store's files opens the data directory, while the node runs as a different user.
     4. The node runs in an idle shell or management command, and a web server's process opens the directory.
+    5. The process that runs the node lacks the continuous backup of another process. Or it has opened the directory
+       through a URL, and a Django or Flask site opens it with other settings for the node.
 
     A call may need a hand-over, which moves the node to another process. The call waits for the hand-over if it comes
     from a process that has opened the same data directory. Other callers get Refused or ReadFailed until the hand-over
@@ -111,8 +116,10 @@ class OpenedNode(NodeMethods):
     3. Process A comes before process B if A's version of the class has all commands of B's version, and more. If the
        commands are equal, the queries are compared in the same way.
     4. If a web server has opened the data directory, shells and management commands come after other processes.
-    5. The process that ran the node last comes first.
-    6. The process that opened the directory first comes first.
+    5. A process with a continuous backup comes before one without. Otherwise a site comes before a URL with other
+       settings. This rule does not apply to shells and management commands.
+    6. The process that ran the node last comes first.
+    7. The process that opened the directory first comes first.
 
     With role="spawn", the process that is chosen to run the node starts a separate node process instead, and sends its
     calls there.
@@ -151,6 +158,7 @@ class OpenedNode(NodeMethods):
         abilities: Callable[[], Iterable[str]] = tuple,
         launcher: Launcher | None = None,
         backup: ContinuousBackup | None = None,
+        opener: Opener | None = None,
     ) -> None:
         """Create the object without starting the node.
 
@@ -163,6 +171,7 @@ class OpenedNode(NodeMethods):
         objects/abilities.py).
         launcher: an object that starts the node in a separate process. It is used whenever this process would otherwise
         run the node itself.
+        opener: the origin of the settings, if they are those of a site.
 
         The other arguments are the same as for geraft.open.
         """
@@ -185,6 +194,7 @@ class OpenedNode(NodeMethods):
         self._abilities = abilities
         self._launcher = launcher
         self._backup = backup
+        self._opener = opener or Opener()
         self.timeout_seconds = timeout_seconds
         self._generation = fork_generation()
         self._stopped = False
@@ -355,26 +365,38 @@ class OpenedNode(NodeMethods):
             log.warning("%s is attached, but gets no signals and can't take the node over: %s", self.id, error)
         client = self.make_client()
         try:
-            self._check_id(client)
+            if found := self._status_of_owner(client):
+                self._check_id(found)
         except BaseException:
             client.close()
             raise
-        return _NodeAccess(self, node).attach(client, threads)
+        access = _NodeAccess(self, node).attach(client, threads)
+        if self._misses_backup(found) and self._misses_backup(self._status_of_owner(client)):  # despite a hand-over
+            log.error(
+                "the settings name a backup that node %s does not make, because process %s runs the node with other"
+                " settings: restart that process with the same BACKUP_URL, or stop it",
+                self.id,
+                holder_of(self.lock_path)[0],
+            )
+        return access
 
-    def _check_id(self, client: Client) -> None:
+    def _status_of_owner(self, client: Client) -> NodeStatus | None:
+        """Return the status of the directory's node; None if the node is starting, stopping or overloaded."""
+        with suppress(GeraftError):
+            if address := holder_of(self.lock_path)[1]:
+                return client.status(address, time_limits.client_home_read_seconds)
+        return None
+
+    def _misses_backup(self, found: NodeStatus | None) -> bool:
+        return bool(self._backup and found and misses_backup(asdict(found), backup_id_of(self._backup)))
+
+    def _check_id(self, found: NodeStatus) -> None:
         """Raise StorageForeign if the process that owns the directory runs a node with another id or another object
         class.
 
         Without this check, this process could later take the node over with the wrong class, and would skip all
         commands in the log.
         """
-        address = self.address
-        if not address:
-            return  # the node is starting
-        try:
-            found = client.status(address, time_limits.client_home_read_seconds)
-        except GeraftError:
-            return  # the node is stopping, or overloaded
         path = self._storage.path
         if found.id != self.id:
             raise StorageForeign(
@@ -448,7 +470,15 @@ class _NodeAccess(RouteSlot):
         """Locked while this process starts the node."""
         self.attached_at: float | None = None
         launch = opened._launcher.digest if opened._launcher else own_launch.get(opened.lock_path, "")
-        self.candidacy = Candidacy(opened._storage, opened._abilities, launch)
+        self.candidacy = Candidacy(
+            opened._storage,
+            opened._abilities,
+            launch,
+            has_backup=opened._backup is not None,
+            opener=opened._opener.kind,
+            settings=opened._opener.settings,
+            site_keys=opened._opener.site_keys,
+        )
 
     def own(self, timeout_seconds: float) -> Self:
         """Run the node in this process, which must already hold the lock of the store. Releases the lock after any
@@ -472,8 +502,7 @@ class _NodeAccess(RouteSlot):
                 self._node = self._opened._make_moved_node(self._opened._make_storage())
                 if self._node is None or self._stopped:
                     raise
-                self._node._runtime.parts.dispatcher.opened_node = self._opened
-                self._node.start(timeout_seconds)
+                self._start(self._node, timeout_seconds)
             self.route, self.running_node = self._node._slot().route, self._node
         except BaseException as error:
             if self._is_candidate and not isinstance(error, AppUsed):
@@ -501,6 +530,8 @@ class _NodeAccess(RouteSlot):
     def _start(self, node: RaftNode, timeout_seconds: float) -> None:
         set_aside_if_marked(self._opened._storage)
         node._runtime.parts.dispatcher.opened_node = self._opened
+        node._runtime.report.backup_id = backup_id_of(self._opened._backup)
+        node._runtime.report.site_keys = self.candidacy.site_keys
         node._runtime.will_last = self.candidacy.has_lasting_user
         node._runtime.on_outdated = lambda error: self.threads.start(
             partial(self._rejoin, node, error), name="geraft rejoin"
@@ -533,12 +564,13 @@ class _NodeAccess(RouteSlot):
         """Watch for a reason to hand the node over to a more suitable process, and then start the hand-over.
 
         Such a reason is a request from another process, a log entry that this process's app can't apply but another
-        process can, or that this process is a command whose LocalRoute has no writes.
+        process can, settings that this process lacks, or that it is a command whose LocalRoute has no writes.
         """
         candidacy = self.candidacy
         parts = node._runtime.parts
         busy_until = 0.0
         while not self._watching.acquire(True, WATCH_SECONDS) and node.running:
+            candidacy.note_arrivals()
             if route.has_written:
                 route.has_written, busy_until = False, monotonic() + IDLE_SECONDS
             is_command = candidacy.is_of_command and monotonic() > busy_until
@@ -555,6 +587,8 @@ class _NodeAccess(RouteSlot):
                     reason = "runs as the store's owner"
                 elif fitter.is_command < candidacy.own.is_command:
                     reason = "is no shell or management command"
+                elif candidacy.own.lacks_settings_of(fitter):
+                    reason = "has the settings of the site"
                 log.warning("%s gives %s up to %s, which %s", candidacy.own.process, node.id, fitter.process, reason)
                 with suppress(NodeStopped):  # the interpreter is ending
                     self.threads.start(partial(self._give_up, node), name="geraft hand-over")

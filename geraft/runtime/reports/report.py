@@ -7,7 +7,7 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
@@ -58,6 +58,8 @@ class StatusReporter:
         self._cluster_name = cluster_name
         self._label = label
         self.run_id = uuid.uuid4().hex
+        self.backup_id = ""
+        self.site_keys: Callable[[], tuple[str, ...]] = tuple
         self._heard_at: dict[str, float] = {}
         self.refusals: dict[str, str] = {}
         """The reason for each refused connection, by peer id. Either side may have refused the connection."""
@@ -266,6 +268,8 @@ class StatusReporter:
             disk_missing_bytes=self._disk_missing_bytes(last_applied),
             backup_age_seconds=max(time.time() - backup.wall_us / 1e6, 0.001) if backup.wall_us else 0.0,
             backup_error=printable(backup.error),
+            backup_id=self.backup_id,
+            site_keys=self.site_keys(),
             listed_ids=tuple(sorted(self._listed)),
             lists_founders=is_founded_by(parts.identity.cluster_id, self._listed, self._cluster_name),
             has_read_lease=parts.clock() < parts.lease_reads.publisher.view.until_seconds,

@@ -235,6 +235,11 @@ class NodeStatus:
     """Age of the newest entry that the continuous backup has saved; 0 if there is none."""
     backup_error: str = ""
     """Why the continuous backup fails; empty if it works, or the cluster has none."""
+    backup_id: str = ""
+    """A fingerprint of the place of the continuous backup that this node makes while it leads, or "none". Empty if the
+    node was started by neither a site nor geraft.open, or if its release is older than 0.7.0."""
+    site_keys: tuple[str, ...] = ()
+    """For each SECRET_KEY of a site that runs on this node's machine: a fingerprint, a space, and the site's name."""
     listed_ids: tuple[str, ...] = ()
     """The ids in the list of members with which the node was started. Empty if the node got no list, or if its release
     is older than 0.5.0."""
@@ -300,7 +305,7 @@ def decode_status(record: pb.StatusRep) -> NodeStatus:
         if peer["heard_seconds_ago"] < 0:
             peer["heard_seconds_ago"] = None
     feeds = tuple(FeedStatus(**_read(FeedStatus, feed)) for feed in record.feeds)
-    values = _read(NodeStatus, record) | {"listed_ids": tuple(record.listed_ids)}
+    values = _read(NodeStatus, record) | {"listed_ids": tuple(record.listed_ids), "site_keys": tuple(record.site_keys)}
     parts = {"peers": tuple(PeerStatus(**peer) for peer in peers), "receivers": receivers, "feeds": feeds}
     databases = tuple(DatabaseStatus(**_read(DatabaseStatus, database)) for database in record.databases)
     return NodeStatus(**values | parts | {"databases": databases})

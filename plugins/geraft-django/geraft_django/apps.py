@@ -14,6 +14,9 @@ from django.urls import get_resolver
 
 from geraft.common.logs import Logger
 from geraft.node.web_servers import open_with_web_server
+from geraft.settings.misspelt import warn_of_misspelt_variables
+from geraft.settings.url_sites import LOADED_SITES
+from geraft_django import conf
 
 log = Logger(__name__)
 
@@ -27,6 +30,9 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
         from geraft_django.management.commands.geraft import run_before_first_query
 
         super().__init__(*args, **options)
+        warn_of_misspelt_variables([name for name in conf.KEYS if conf.is_overridden(name)])
+        if conf.loaded_sites not in LOADED_SITES:
+            LOADED_SITES.append(conf.loaded_sites)
         run_before_first_query()  # Django creates all configurations before it imports models or calls any ready()
 
     def ready(self) -> None:

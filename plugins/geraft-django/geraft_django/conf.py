@@ -14,6 +14,7 @@ from django.utils.module_loading import import_string
 
 from geraft.common.urls import with_safe_repr
 from geraft.errors import ConfigError
+from geraft.settings.reader import read_site_settings, site_variables
 from geraft.sites import SETTING_NAMES, HiddenText, Site, SiteSettings
 
 EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
@@ -28,23 +29,20 @@ def read_settings() -> SiteSettings:
     Raises ImproperlyConfigured, whose message says what to do.
     """
     given = _with_hidden_secret(getattr(settings, "GERAFT", None))
-    inherited = {name: text for name, text in variables().items() if not is_overridden(name)}
-    if not given and "DIRECTORY" not in inherited:
+    if not given and "DIRECTORY" not in variables():
         raise ImproperlyConfigured(f"GERAFT must be a dict in your settings, as {EXAMPLE}")
     for key in given:
         if key not in KEYS:
             near = get_close_matches(str(key).upper(), KEYS, 1)
             hint = f": did you mean {near[0]}?" if near else f"; there are {', '.join(KEYS)}"
             raise ImproperlyConfigured(f"GERAFT has no key {key!r}{hint}")
-    given |= inherited
     try:
-        SiteSettings.read(inherited)  # so that an error names the variable
-        found = SiteSettings.read(given, SETTING_FORMAT)
+        found = read_site_settings(_values_in_code(given), SETTING_FORMAT)
     except ConfigError as error:
         raise ImproperlyConfigured(str(error)) from None
     if not os.path.isabs(found.directory):
         raise ImproperlyConfigured(
-            f'GERAFT["DIRECTORY"] must be an absolute path, as in {EXAMPLE}, and not {given.get("DIRECTORY")!r}: a'
+            f'GERAFT["DIRECTORY"] must be an absolute path, as in {EXAMPLE}, and not {found.directory or None!r}: a'
             " script that is started elsewhere would open another directory"
         )
     return found
@@ -57,16 +55,26 @@ def code_directories() -> list[str | os.PathLike[str]]:
     return [one for one in found if isinstance(one, str | os.PathLike)]
 
 
-def variables() -> dict[str, str]:
-    """Return the settings in the environment, by their keys in GERAFT. The node itself reads the secret there."""
-    found = {name: os.environ.get(f"GERAFT_{name}", "") for name in SETTING_NAMES if name != "SECRET"}
-    return {name: with_safe_repr(text) for name, text in found.items() if text}
+variables = site_variables
 
 
 def is_overridden(name: str) -> bool:
     """Return whether the setting GERAFT has a value for this key, or for the key that excludes it."""
-    given = _with_hidden_secret(getattr(settings, "GERAFT", None))
-    return any(given.get(key) not in (None, "") for key in (name, ALTERNATIVES.get(name, name)))
+    return name in _values_in_code(_with_hidden_secret(getattr(settings, "GERAFT", None)))
+
+
+def _values_in_code(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of the setting GERAFT that hide a variable. A key that another key excludes gets None."""
+    values = {name: value for name, value in given.items() if value not in (None, "")}
+    return {name: None for name, other in ALTERNATIVES.items() if other in values} | values
+
+
+def loaded_sites() -> list[SiteSettings]:
+    """Return the settings for a URL that names the site's directory. The site itself reports invalid settings."""
+    try:
+        return [read_settings()]
+    except ImproperlyConfigured:
+        return []
 
 
 def _with_hidden_secret(given: Any) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from django.core.signals import request_started
 
 import geraft
 from geraft.frameworks.site_store import open_store, with_call_options
+from geraft.node.opener import mark_site_keys
 from geraft.node.spawning import PREPARATIONS
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
@@ -38,11 +39,21 @@ def _on_request_started(**_: Any) -> None:
 request_started.connect(_on_request_started)
 
 
+def _secret_keys() -> list[str]:
+    try:
+        return [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
+    except ImproperlyConfigured:  # a script needs no key
+        return []
+
+
 def _open() -> Any:
     given = conf.read_settings()
     if os.environ.get(ENVIRONMENT_VARIABLE) and django.setup not in PREPARATIONS:
         PREPARATIONS.append(django.setup)  # the module of APP may import models
-    opened = open_store(given, conf.read_app(), conf.code_directories(), lambda: _has_served)
+    urls = getattr(settings, "ROOT_URLCONF", None)  # each machine may have its own module of settings
+    program = urls if isinstance(urls, str) else "django"
+    site_keys = mark_site_keys(given.site or program, _secret_keys())
+    opened = open_store(given, conf.read_app(), conf.code_directories(), lambda: _has_served, site_keys)
     if not isinstance(opened, geraft.ReplicatedObject):
         opened.stop()
         raise ImproperlyConfigured("GERAFT: APP must make a ReplicatedObject, preferably a subclass of Structures")

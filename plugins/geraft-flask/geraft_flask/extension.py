@@ -22,6 +22,7 @@ from geraft_flask.databases import mark_requests
 from geraft_flask.own_writes import watch_visits
 from geraft_flask.proxies import without_proxy
 from geraft_flask.settings import read_settings
+from geraft_flask.settings import secret_keys_of as secret_keys_of
 from geraft_flask.site_nodes import has_node, node_of
 
 if TYPE_CHECKING:
@@ -147,11 +148,6 @@ def own_name(name: str, app: Flask | None = None) -> str:
     if names is None or names.store is not store:
         names = app.extensions[NAMES] = SiteNames(store, secret_keys_of(app), read_settings(app.config).site)
     return names.own(name)
-
-
-def secret_keys_of(app: Flask) -> list[str | bytes]:
-    """Return the site's secret keys: SECRET_KEY first, then the earlier keys in SECRET_KEY_FALLBACKS."""
-    return [key for key in (app.secret_key, *(app.config.get("SECRET_KEY_FALLBACKS") or ())) if key]
 
 
 NAMES = "geraft names"

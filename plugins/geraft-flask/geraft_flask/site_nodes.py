@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -12,10 +13,12 @@ from geraft import PerProcess
 from geraft.errors import ConfigError
 from geraft.frameworks.own_class import check_default_class
 from geraft.frameworks.site_store import open_store, with_call_options
+from geraft.node.opener import mark_site_keys
+from geraft.settings.url_sites import LOADED_SITES
 from geraft.sites import OWN_WRITES, Site, SiteSettings
 from geraft.structures import Structures
 from geraft.web import Visits
-from geraft_flask.settings import read_settings
+from geraft_flask.settings import check_variables, read_settings, secret_keys_of
 
 NODES = "geraft nodes"
 """Key in app.extensions for the site's FlaskNodes, by their prefixes."""
@@ -75,7 +78,8 @@ class FlaskNode:
             )
         if not self.is_set_up:
             check_default_class(settings.directory)
-        store = open_store(settings, self._make, [self._app.root_path], self._is_serving)
+        site_keys = mark_site_keys(settings.site or self._app.name, secret_keys_of(self._app))
+        store = open_store(settings, self._make, [self._app.root_path], self._is_serving, site_keys)
         return settings.of_node(self._make), store
 
     def _is_serving(self) -> bool:
@@ -95,6 +99,7 @@ def node_of(app: Flask, prefix: str = "GERAFT") -> FlaskNode:
     """Return the site's node for the settings with this prefix, without opening it."""
     nodes: dict[str, FlaskNode] = app.extensions.setdefault(NODES, {})
     if prefix not in nodes:
+        check_variables(app.config, prefix)
         node = nodes.setdefault(prefix, FlaskNode(app, prefix))
         all_nodes[id(node)] = node
     return nodes[prefix]
@@ -103,3 +108,12 @@ def node_of(app: Flask, prefix: str = "GERAFT") -> FlaskNode:
 def has_node(app: Flask) -> bool:
     """Return whether the site has the extension with the prefix GERAFT, or the setting GERAFT_DIRECTORY."""
     return "GERAFT" in app.extensions.get(NODES, ()) or bool(read_settings(app.config).directory)
+
+
+def _loaded_sites() -> Iterator[SiteSettings]:
+    for node in list(all_nodes.values()):
+        with suppress(ConfigError):  # the site itself reports invalid settings
+            yield node.settings()
+
+
+LOADED_SITES.append(_loaded_sites)

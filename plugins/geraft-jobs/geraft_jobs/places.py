@@ -17,7 +17,9 @@ from urllib.parse import SplitResult, unquote, urlsplit
 import geraft
 from geraft.common.urls import without_secrets
 from geraft.errors import ConfigError
-from geraft.sites import Site, read_setting
+from geraft.settings.reader import site_variables
+from geraft.settings.url_sites import read_url_settings, site_of_url
+from geraft.sites import SiteSettings, read_setting
 from geraft.structures import Structures
 from geraft.threads.per_process import ProcessLocal
 from geraft_jobs.stores import for_schedulers, store_of
@@ -26,7 +28,7 @@ log = logging.getLogger(__name__)
 
 SCHEME = "geraft"
 OPEN_SECONDS = 10.0
-"""Time limit for opening a directory whose node does not run."""
+"""Default time limit for opening a directory whose node does not run."""
 CALL_SECONDS = 30.0
 """Time limit of a call, long enough for an election."""
 
@@ -79,16 +81,15 @@ class Place(NamedTuple):
         if self.seeds:
             client = geraft.Client(self.seeds, CALL_SECONDS, exactly_once=True, tls=self.tls or None)
             return for_schedulers(Structures.over(client))
-        site = Site(self.directory, Structures, self.id, dict(self.members) or None, setting_format="the option id")
-        opened = geraft.open(
-            self.directory,
-            Structures,
-            id=site.node_id(),
-            members=site.members,
-            tls=self.tls or None,
-            role="" if self.members else "attach",
-            timeout_seconds=OPEN_SECONDS if self.members else attach_seconds,
-        )
+        options = {"ID": self.id, "MEMBERS": dict(self.members), "TLS_DIR": self.tls}
+        settings = read_url_settings(self.directory, options, "the option", general_names=())
+        if settings.open_timeout_seconds == SiteSettings().open_timeout_seconds:
+            settings = settings._replace(open_timeout_seconds=OPEN_SECONDS)
+        if not self.members or settings.role == "attach":
+            settings = settings._replace(role="attach", open_timeout_seconds=attach_seconds)
+        elif settings.role == "own":  # each process that sends or runs tasks opens the directory
+            settings = settings._replace(role="")
+        opened = site_of_url(settings, Structures).open()
         return for_schedulers(opened).with_options(timeout_seconds=CALL_SECONDS)
 
 
@@ -121,7 +122,8 @@ def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
     """
     if options.get("store") is not None:
         return Place(store=options["store"])
-    tls = str(options.get("tls") or os.environ.get("GERAFT_TLS_DIR") or "")
+    variables = site_variables()
+    tls = str(options.get("tls") or variables.get("TLS_DIR") or "")
     addresses: tuple[str, ...] = ()
     directories = set()
     for part in map(_split_url, urls):
@@ -140,7 +142,7 @@ def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
             f" cluster, as {SCHEME}://10.0.0.1:7001;{SCHEME}://10.0.0.2:7001"
         )
     directory = os.path.normpath(directories.pop())
-    members = members_of(options.get("members") or os.environ.get("GERAFT_MEMBERS") or {})
+    members = members_of(options.get("members") or variables.get("MEMBERS") or {})
     return Place(directory, id=options.get("id") or "", members=members, tls=tls)
 
 
