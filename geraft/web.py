@@ -19,6 +19,7 @@ from html import escape
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from geraft.calls.request_writes import housekeeping
 from geraft.calls.web_requests import may_have_committed
 from geraft.common.logs import Logger
 from geraft.common.time_limits import CALL_SECONDS, call_limit
@@ -122,12 +123,13 @@ def answer_to(error: BaseException) -> Answer | None:
     """Return the HTTP answer for an error; None if the error is a bug in the program.
 
     The status tells the client what happened:
-    - 503 with Retry-After: the failed call changed nothing, so browsers, clients and load balancers may retry. Earlier
-    writes of the same request to structures or objects are not undone.
+    - 503 with Retry-After: the request changed nothing, so browsers, clients and load balancers may retry.
     - 504: the operation may have happened.
     - 409: the application refused the operation, and the response contains the application's message. This status is
     also used if the operation conflicted with other writers, and in place of 503 if the request may already have
-    committed a transaction of geraft.db.
+    changed data by a transaction or a command. Caches, sessions, locks and rate limits do not count as data.
+
+    Earlier writes are detected only within a request that a plugin or geraft.db.begin_request() has marked.
 
     Examples of bugs are an argument of the wrong type, or a command that raised KeyError. Leave them to the framework,
     which logs a traceback and answers with status 500.
@@ -139,6 +141,8 @@ def answer_to(error: BaseException) -> Answer | None:
             needs_repair = isinstance(error, WrongCluster) or issubclass(kind, StartRefused | StorageError)
             if status == HTTPStatus.SERVICE_UNAVAILABLE and may_have_committed():
                 return Answer(409, {}, PARTLY_DONE, needs_repair=needs_repair)
+            if kind is CommandTooLarge and may_have_committed():
+                return Answer(status, {}, f"This is too large to store. {PARTLY_DONE}")
             headers = {"Retry-After": str(seconds)} if seconds else {}
             return Answer(status, headers, message, needs_repair=needs_repair)
     return None
@@ -264,7 +268,8 @@ class SiteNames:
         """
         found = self._names.get(name)
         if found is None:
-            found = self._names[name] = self._find(name, lasting) if self._marks else name
+            with housekeeping():
+                found = self._names[name] = self._find(name, lasting) if self._marks else name
         return found
 
     def _find(self, name: str, lasting: bool) -> str:

@@ -3,6 +3,7 @@
 requests.py     calls, admin requests and their waiters; consistency levels of reads
 membership.py   membership changes, as RaftNode, OpenedNode and Client offer them
 web_requests.py the scope of a web request: its commits, and its question for the newest version
+request_writes.py  records which commands of a web request may have changed data
 waiting_writes.py  the hooks that send the waiting fills of a web request before its other writes
 pending.py      the calls of `later` for which a stop waits
 fresh_reads.py  reads that may be stale, but only up to a maximum age

@@ -20,8 +20,9 @@ class WebRequest:
         """The method and the path without the query string, or "". The visitor chooses both: escape it for logs."""
         self.asked: set[object] = set()
         """The databases for whose newest version the request has asked."""
-        self.commits: set[bytes] = set()
-        """The tokens of the transactions that the request has committed, or may have committed."""
+        self.commits: set[object] = set()
+        """The tokens of the transactions that the request has committed, or may have committed. The commands that
+        may have changed data are here too (request_writes.py)."""
         self.is_block = is_block
         """Whether this request was begun by request_block()."""
         self.has_ended = False
@@ -50,7 +51,7 @@ def begin_request(description: str = "") -> None:
     Marking a web request has three effects:
 
     - With the consistency "request", only the first read of each database checks that the local copy is current.
-    - geraft.web.answer_to detects whether a failed request may have committed a transaction, and is unsafe to retry.
+    - geraft.web.answer_to detects whether a failed request may have changed data, and is unsafe to retry.
     - Calls fail quickly if this machine's node has already had no leader for longer than their timeout.
 
     description: the HTTP method and the path, such as "POST /orders/". Warnings about slow transactions show this text.
@@ -62,7 +63,7 @@ def end_request() -> None:
     """Mark the end of the web request that begin_request() began. Does nothing outside a web request.
 
     Call this function after you have handled the request's errors, because geraft.web.answer_to needs the record of the
-    request's commits. Outside a web request, the consistency "request" behaves like "linearizable": each read checks
+    request's writes. Outside a web request, the consistency "request" behaves like "linearizable": each read checks
     that the local copy of the database is current.
     """
     present_request().has_ended = True
@@ -72,7 +73,7 @@ def end_request() -> None:
 def request_block(description: str = "") -> Iterator[None]:
     """Run the `with` block as one web request.
 
-    If another request is already active, both share the record of committed transactions (`WebRequest.commits`).
+    If another request is already active, both share the record of writes (`WebRequest.commits`).
 
     description: the method and the path, such as "POST /orders/". The block reads it from present_request().
     """
@@ -95,5 +96,5 @@ def run_uncounted(function: Callable[..., object], *arguments: object) -> None:
 
 
 def may_have_committed() -> bool:
-    """Return whether the present request may have changed a database, so that it must not simply be repeated."""
+    """Return whether the present request may have changed data, so that it must not simply be repeated."""
     return bool(present_request().commits)

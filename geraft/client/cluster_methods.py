@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterable
+from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
 from geraft.calls.fresh_reads import FreshReads
 from geraft.calls.membership import MembershipMethods
+from geraft.calls.request_writes import record_write
 from geraft.calls.requests import (
     LOCAL_CONSISTENCIES,
     CallKind,
@@ -18,6 +20,7 @@ from geraft.calls.requests import (
     check_index,
     checked_consistency,
 )
+from geraft.calls.web_requests import is_in_request
 from geraft.client.outages import wait_out_outage
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.route import RouteSlot
@@ -122,6 +125,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         slot = self._slots.made() or self._slot()
         if wait_for_leader:
             timeout_seconds = wait_out_outage(slot, timeout_seconds)
+        if is_in_request():
+            return _write_in_request(slot, kind, command, timeout_seconds, wait_for_leader)
         route = slot.route
         try:  # inlined slot.call, which saves two stack frames
             return route.write(kind, command, timeout_seconds, wait_for_leader)
@@ -143,7 +148,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             seconds = wait_out_outage(slot, seconds)
         except NoLeader as error:
             return [error for batch in batches for _ in batch]
-        return slot.call(lambda route: route.write_many(batches, seconds))
+        return record_write(lambda: slot.call(lambda route: route.write_many(batches, seconds)), is_batch=True)
 
     def session(self) -> Session:
         """Return a session, whose writes are applied exactly once. Sends no messages yet."""
@@ -396,6 +401,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         self._slot().call(lambda route: route.administer(MembershipRequest(change, deadline)))
 
 
+def _write_in_request(slot: RouteSlot, kind: CallKind, command: bytes, seconds: float, wait_for_leader: bool) -> Any:
+    return record_write(lambda: slot.call(lambda route: route.write(kind, command, seconds, wait_for_leader)))
+
+
 def check_read_from(wanted: str) -> None:
     """Raise ConfigError unless the value is valid for read_from."""
     if wanted not in ("leader", "any"):
@@ -481,11 +490,11 @@ class Session:
         except NoLeader as error:
             return [error for batch in batches for _ in batch]
         deadline = monotonic() + seconds
-        return [
-            answer
-            for batch in batches
-            for answer in session.write_all(CallKind.APPLY, batch, deadline, slot.attempt_all)
-        ]
+        answers: list[bytes | GeraftError] = []
+        for batch in batches:
+            write = partial(session.write_all, CallKind.APPLY, batch, deadline, slot.attempt_all)
+            answers += record_write(write, is_batch=True)
+        return answers
 
     def _write(self, kind: CallKind, command: bytes, timeout_seconds: float | None) -> Any:
         if type(command) is not bytes:
@@ -494,6 +503,8 @@ class Session:
         session = self._session
         session.slot.route.check_message(command)
         seconds = wait_out_outage(session.slot, seconds)
+        if is_in_request():
+            return record_write(partial(session.write, kind, command, monotonic() + seconds))
         return session.write(kind, command, monotonic() + seconds)
 
     @property

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from geraft.calls.pending import register_sender
+from geraft.calls.request_writes import RecordedWrite
 from geraft.common.logs import Logger
 from geraft.errors import CommandFailed, GeraftError, OutcomeUnknown, Rejected
 from geraft.objects.calls import BATCH_CALLS_MAX, pack_batch, read_answer
@@ -90,9 +91,12 @@ class BatchSender:
         """The id of the process that created the sender. A forked child can't use it, as it lacks the thread."""
         register_sender(self)
 
-    def send(self, name: str, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
-        """Queue a call, and return its future. name: the name of its command."""
+    def send(
+        self, name: str, call: bytes, confirm: Callable[[], bytes], recorded: RecordedWrite | None = None
+    ) -> CommandFuture[Any]:
+        """Queue a call, and return its future. ClusterLink.send describes the arguments."""
         later: CommandFuture[Any] = CommandFuture(name)
+        later._recorded = recorded
         size_bytes = len(call)
         self._queued_bytes += size_bytes
         self._calls.append(_QueuedCall(call, confirm, later))

@@ -6,6 +6,7 @@ import os
 from typing import Any, Generic, TypeVar
 from weakref import ref
 
+from geraft.calls.request_writes import RecordedWrite
 from geraft.common.logs import Logger
 from geraft.errors import OutcomeUnknown
 from geraft.threads.native import native_lock
@@ -25,6 +26,9 @@ class CommandFuture(Generic[R_co]):
 
     name: the name of the command, which appears in the log message about an error that get() never raised.
     """
+
+    _recorded: RecordedWrite | None = None
+    """The record of the command in the web request that has sent it."""
 
     def __init__(self, name: str = "command") -> None:
         self._name = name
@@ -67,6 +71,8 @@ class CommandFuture(Generic[R_co]):
 
     def end(self, value: Any, error: BaseException | None = None) -> None:
         """Set the result or the error. Call it once, from any thread."""
+        if self._recorded is not None:
+            self._recorded.end([value if error is None else error])
         if error is not None:
             _unread[ref(self, _log_unread)] = self._name, f"{type(error).__name__}: {error}"
         with self._lock:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 
 from geraft.calls.pending import send_pending_calls
+from geraft.calls.request_writes import Counts, RecordedWrite, record_write
 from geraft.calls.requests import Consistency
 from geraft.calls.waiting_writes import waiting_writes
 from geraft.calls.web_requests import is_in_request
@@ -247,11 +248,14 @@ class ClusterLink:
     def close(self) -> None:
         self._shared.close()
 
-    def send(self, name: str, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
+    def send(
+        self, name: str, call: bytes, confirm: Callable[[], bytes], recorded: RecordedWrite | None
+    ) -> CommandFuture[Any]:
         """Send the encoded call in the background, and return a future for its result.
 
         name: the name of the command.
         confirm: a function that returns the encoded call in a version that the cluster can run.
+        recorded: the record of the call in its web request, which gets the outcome.
         """
         with fork_lock():
             sender = earlier = self._sender
@@ -259,7 +263,7 @@ class ClusterLink:
                 sender = self._sender = BatchSender(self._shared.cluster, self._writer, self.call_seconds)
         if sender is not earlier:
             warn_if_daemonic(name)  # outside the lock, as a log handler may block
-        return sender.send(name, call, confirm)
+        return sender.send(name, call, confirm, recorded)
 
     def seal(self, method: Method[..., Any]) -> bytes:
         """Return the method's identifier in the log (see seal_method). It is cached for all objects that share this
@@ -501,12 +505,20 @@ class RemoteCommand(CommandCall[P, R]):
         if self._sealed not in self._known:
             call = self._as_known(call, args, kwargs)
         self._send_waiting_writes()
-        result: R = read_answer(self._apply(call))
+        result: R = self._apply_recorded(call) if is_in_request() else read_answer(self._apply(call))
         return result
+
+    def _counts(self) -> Counts:
+        counts: Counts = self._link._kind._geraft_when_counted(self._method)
+        return counts
+
+    def _apply_recorded(self, call: bytes, *, is_batch: bool = False) -> Any:
+        return record_write(lambda: read_answer(self._apply(call)), self._counts(), is_batch=is_batch)
 
     def commit(self, *args: P.args, **kwargs: P.kwargs) -> int:
         self._send_waiting_writes()
-        index: int = self._link.commit(self._as_known(self._pack(args, kwargs), args, kwargs))
+        commit, call = self._link.commit, self._as_known(self._pack(args, kwargs), args, kwargs)
+        index: int = record_write(partial(commit, call), self._counts()) if is_in_request() else commit(call)
         return index
 
     def many(self, calls: Iterable[Arguments]) -> list[R]:
@@ -515,7 +527,7 @@ class RemoteCommand(CommandCall[P, R]):
             return []
         packed = [(self._as_known(*one), *one[1:]) for one in packed]
         self._send_waiting_writes()
-        return all_or_raise(read_answer(self._apply(pack_batch([call for call, *_ in packed]))))
+        return all_or_raise(self._apply_recorded(pack_batch([call for call, *_ in packed]), is_batch=True))
 
     def _pack_one(self, place: int, one: Arguments) -> tuple[bytes, tuple[Any, ...], Mapping[str, Any]]:
         try:
@@ -533,7 +545,8 @@ class RemoteCommand(CommandCall[P, R]):
     def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:
         call = self._pack(args, kwargs)
         self._send_waiting_writes()
-        return self._link.send(self.__name__, call, partial(self._as_known, call, args, kwargs))
+        recorded = RecordedWrite(self._counts()) if is_in_request() else None
+        return self._link.send(self.__name__, call, partial(self._as_known, call, args, kwargs), recorded)
 
 
 class RemoteQuery(QueryCall[P, R]):

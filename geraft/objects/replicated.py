@@ -7,6 +7,7 @@ from inspect import getattr_static, signature
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
+from geraft.calls.request_writes import Counts
 from geraft.errors import ConfigError
 from geraft.objects.context import Context
 from geraft.objects.methods import LINK, ON_CALLER, Method
@@ -229,6 +230,11 @@ class ReplicatedObject:
     def _geraft_level_of(cls, method: Method[..., Any]) -> int:
         """Return the feature level that a call with all parameters of the method needs; 1 for the methods of users."""
         return 1
+
+    @classmethod
+    def _geraft_when_counted(cls, method: Method[..., Any]) -> Counts:
+        """Return when the command counts as a change of the web request that sends it."""
+        return Counts.ALWAYS
 
     @classmethod
     def _geraft_changes_of(cls, calls: Any, times: Any) -> Any:

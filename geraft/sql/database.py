@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from geraft.app import AppHandle
+from geraft.calls.request_writes import record_write
 from geraft.errors import ArgumentRefused, ConfigError, Refused
 from geraft.objects.link import Cluster, ClusterLink, is_node
 from geraft.sql.result import Result
@@ -235,8 +236,8 @@ class Database(AppHandle):
                 if name_of is not None:
                     error.add_note(f"{name_of(place)} was refused, and nothing of the script was executed")
                 raise
-        answer = self._link.apply(pack_statements(statements, LOCAL_SQLITE_VERSION if self.path else 0))
-        return read_results(answer, name_of)
+        command = pack_statements(statements, LOCAL_SQLITE_VERSION if self.path else 0)
+        return record_write(lambda: read_results(self._link.apply(command), name_of), refusals=(sqlite3.Error,))
 
     # Reads
 

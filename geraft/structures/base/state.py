@@ -11,6 +11,7 @@ from typing import Any, ClassVar, TypeVar
 from weakref import WeakSet, ref
 from zlib import crc32
 
+from geraft.calls.request_writes import Counts
 from geraft.errors import Refused
 from geraft.objects.methods import LINK, Method, command, query
 from geraft.objects.replicated import ReplicatedObject
@@ -20,6 +21,7 @@ from geraft.replicated.layered_dict import seeded
 from geraft.replicated.state_hash import CHANGED_MAX, IncrementalStateHash, encode_hash
 from geraft.rights import Key
 from geraft.structures.base.argument_checks import check_arguments
+from geraft.structures.base.counted_commands import when_counted
 from geraft.structures.base.deletions import FILLS_LEVEL, bucket_of_cache, bucket_of_key
 from geraft.structures.base.hashes import (
     GradualStructuresHash,
@@ -317,6 +319,10 @@ class StructureState(ReplicatedObject):
     @classmethod
     def _geraft_level_of(cls, method: Method[..., Any]) -> int:
         return level_of(method)
+
+    @classmethod
+    def _geraft_when_counted(cls, method: Method[..., Any]) -> Counts:
+        return when_counted(method)
 
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
         return not is_built_in(method.function) or check_arguments(self._held, method, arguments)

@@ -14,7 +14,7 @@ from weakref import WeakSet
 from flask import Flask, current_app, has_app_context
 from werkzeug.wsgi import get_path_info
 
-from geraft.calls.web_requests import begin_request, end_request
+from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.sites import NODE_FINDERS, SiteNode
@@ -29,7 +29,7 @@ _warned_nodes: WeakSet[FlaskNode] = WeakSet()
 
 
 def mark_requests(app: Flask) -> None:
-    """Notify geraft.db of the start and end of each request.
+    """Mark the start and end of each request, so that its writes are recorded.
 
     With the consistency "request", only the first read of a request then asks the cluster for the newest version of a
     database. A streamed response body does not count as part of the request.
@@ -42,11 +42,8 @@ def mark_requests(app: Flask) -> None:
     def marked(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         app.extensions[HAS_SERVED] = True
         path = environ.get("SCRIPT_NAME", "") + get_path_info(environ)
-        begin_request(f"{environ.get('REQUEST_METHOD')} {path}")
-        try:
+        with request_block(f"{environ.get('REQUEST_METHOD')} {path}"):  # a view may call the site again
             return serve(environ, start_response)
-        finally:
-            end_request()
 
     app.wsgi_app = marked  # type: ignore[method-assign]
 

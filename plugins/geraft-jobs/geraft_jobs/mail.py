@@ -18,6 +18,7 @@ from uuid import uuid4
 from kombu.log import get_logger
 from kombu.utils.json import loads
 
+from geraft.calls.request_writes import housekeeping
 from geraft.errors import GeraftError
 from geraft.structures import Structures
 from geraft.threads.forked_greenlets import daemon_thread
@@ -103,6 +104,7 @@ class Mailboxes:
         elif key_of(routing_key, queue) not in (self._bindings.get(exchange) or {}):
             self._write(exchange, [routing_key, pattern, queue, 0, False])
 
+    @housekeeping()
     def _write(self, exchange: str, binding: Binding) -> None:
         """Store the binding. Also delete the exchange's expired bindings and their queues."""
         routing_key, _, queue, *_ = binding
@@ -119,6 +121,7 @@ class Mailboxes:
         for one in set(abandoned) - {queue}:
             self._store.delete(self._queue_name(one))
 
+    @housekeeping()
     def unbind(self, exchange: str, queue: str, routing_key: str | None = None) -> None:
         """Remove the queue's binding with this routing key. If routing_key is None, remove all its bindings to the
         exchange."""

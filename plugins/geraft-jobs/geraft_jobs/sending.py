@@ -12,6 +12,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
 from copy import deepcopy
 from functools import partial, wraps
 from time import monotonic
@@ -69,7 +70,9 @@ class GroupOutbox(Outbox):
         with self._lock:
             self._raise_error()
             if not self.count:
-                daemon_thread(as_caller(self._send_when_idle), name="geraft group").start()
+                # In the caller's context, the messages count as changes of its web request.
+                send_when_idle = partial(copy_context().run, self._send_when_idle)
+                daemon_thread(as_caller(send_when_idle), name="geraft group").start()
             if not self.puts:
                 self._held_since = monotonic()
             super().add(put)

@@ -30,6 +30,7 @@ from geraft_jobs.results import GeraftBackend
 from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.json import loads
 
+from geraft.calls.web_requests import may_have_committed, request_block
 from geraft.errors import CommandTooLarge, ConfigError, NoLeader, OutcomeUnknown
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
@@ -161,6 +162,24 @@ def test_generator_of_a_group_may_wait_for_its_tasks(app: Celery, cluster: Count
 
     group(slowly(), app=app)()
     assert len(sent(cluster)) == 6
+
+
+def test_sent_task_counts_for_a_web_request_but_its_binding_does_not(app: Celery) -> None:
+    with request_block(), app.connection_for_write() as connection:
+        app.amqp.queues["celery"](connection.default_channel).declare()
+        assert not may_have_committed()
+        app.send_task("work")
+        assert may_have_committed()
+
+
+def test_tasks_that_a_group_sends_early_count_for_a_web_request(app: Celery, cluster: Counting) -> None:
+    def slowly() -> Iterator[Any]:
+        yield from tasks(app, 5)
+        wait_until("the first tasks are sent", cluster.object().queue(QUEUE).qsize)
+        assert may_have_committed()
+
+    with request_block():
+        group(slowly(), app=app)()
 
 
 def test_error_in_a_group_leaves_no_earlier_task_unsent(app: Celery, cluster: Counting) -> None:
