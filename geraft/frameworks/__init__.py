@@ -7,4 +7,5 @@ cache_reader  chooses how a site reads its cache
 kept_values   the values of a cache that a process reads again without a message
 site_cache    the writes of a site's cache: values that are too large, counters, and the warning about a full cache
 fills         the sets after a miss, which wait in their request and travel as one entry
+failure_reports  selects the failed requests that reach the error tracker of a site
 """

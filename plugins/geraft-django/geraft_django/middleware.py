@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-import sys
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
+from django.core.handlers import exception as exception_handling
 from django.core.signals import got_request_exception
 from django.db import OperationalError
 from django.http import HttpRequest, HttpResponse
 from django.template import TemplateDoesNotExist, loader
+from django.utils.log import log_response
 
 from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
+from geraft.frameworks.failure_reports import FailureReports, is_failure
 from geraft.frameworks.fills import begin_fills
 from geraft.node.web_servers import finish_loading
 from geraft.web import answer_to
@@ -27,18 +30,23 @@ from geraft_django.urls import asks_for_readiness, ready
 
 log = Logger(__name__)
 
-RAISED = "_geraft_error"
-"""Name of the request attribute that holds an exception raised by another middleware."""
+REPORT_LOGGER = "django.request.geraft"
+"""The logger for failed requests. Its records reach the handlers of django.request, which mail the ADMINS. Sentry
+ignores django.request itself."""
 COOKIE = "geraft"
 """Cookie with the index of the visitor's last write; set only with CONSISTENCY "own_writes"."""
 SALT = "geraft own writes"
+
+_reports = FailureReports()
+_running: ContextVar[GeraftMiddleware | None] = ContextVar("geraft_middleware", default=None)
+"""The middleware that is waiting for the response to the present request."""
 
 
 class GeraftMiddleware:
     """Middleware that turns errors of geraft into HTTP responses.
 
-    The status is 503 with Retry-After if the call had no effect, 504 if a write may have happened, and 409 if a write
-    was refused.
+    The status is 503 with Retry-After if the request had no effect, 504 if a write may have happened, and 409 if a
+    write was refused or the request was only partly done. Failed requests are logged as errors, at a limited rate.
 
     Put it first in MIDDLEWARE. It then also handles the exceptions of other middlewares, such as the session
     middleware, and its read-your-writes cookie covers their writes. It answers the readiness page itself, so that no
@@ -61,11 +69,15 @@ class GeraftMiddleware:
             return self._acall(request)
         if asks_for_readiness(request):
             return ready(request)
+        if _reports.has_expired_periods():
+            _reports.end_periods(logging.getLogger(REPORT_LOGGER))
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
             fills = begin_fills(request.method) if self._batches_fills else None
+            token = _running.set(self)
             try:
-                response = self._answered(request, self.get_response(request))
+                response = self.get_response(request)
             finally:
+                _running.reset(token)
                 if fills is not None:
                     fills.end()
             _set_cookie(response, visit.mark())
@@ -74,38 +86,58 @@ class GeraftMiddleware:
     async def _acall(self, request: HttpRequest) -> HttpResponse:
         if asks_for_readiness(request):
             return await sync_to_async(ready)(request)
+        if _reports.has_expired_periods():
+            await sync_to_async(_reports.end_periods)(logging.getLogger(REPORT_LOGGER))
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
             fills = begin_fills(request.method) if self._batches_fills else None
+            token = _running.set(self)
             try:
                 response = await self.get_response(request)
             finally:
+                _running.reset(token)
                 if fills is not None and fills.close():
                     await sync_to_async(fills.send)()
-            if hasattr(request, RAISED):  # in a thread, as the site's template may block
-                response = await sync_to_async(self._answered)(request, response)
             _set_cookie(response, await sync_to_async(visit.mark)())
         return response
 
     def process_exception(self, request: HttpRequest, error: BaseException) -> HttpResponse | None:
-        """Return the response for an exception of a view."""
-        error = _unwrapped(error)
-        answer = answer_to(error)
+        """Return the response for an error of geraft, and report the failure. Return None for any other error."""
+        cause = _unwrapped(error)
+        answer = answer_to(cause)
         if answer is None:
             return None
-        level = logging.ERROR if answer.needs_repair else logging.WARNING
-        log.log(level, "%s %s: %d, %s: %s", request.method, request.path, answer.status, type(error).__name__, error)
         accept = request.headers.get("Accept", "")
         content_type, body = answer.body(accept)
         body = answer.site_page(accept, _render) or body
-        return HttpResponse(body, content_type, answer.status, headers=answer.headers)
-
-    def _answered(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
-        """Return the response, unless it is Django's 500 for a geraft error in another middleware. In that case,
-        return the proper response for that error."""
-        error = getattr(request, RAISED, None)
-        if error is not None and response.status_code == 500:
-            return self.process_exception(request, error) or response
+        response = HttpResponse(body, content_type, answer.status, headers=answer.headers)
+        _report(request, response, error)
         return response
+
+
+def _report(request: HttpRequest, response: HttpResponse, error: BaseException) -> None:
+    """Report a failed request as Django reports an unhandled exception. Above the limit, only log warnings."""
+    cause, status = _unwrapped(error), response.status_code
+    log.warning("%s %s: %d, %s: %s", request.method, request.path, status, type(cause).__name__, cause)
+    is_reported = is_failure(cause, status) and _reports.admit(cause, status)
+    if is_reported and not _is_of_test_client(request):
+        got_request_exception.send(sender=None, request=request)
+    # After log_response(), Django does not log the response again, which would send a mail for each 503.
+    log_response(
+        "%s: %s",
+        response.reason_phrase,
+        request.path,
+        response=response,
+        request=request,
+        logger=logging.getLogger(REPORT_LOGGER if is_reported else "django.request"),
+        level="error" if is_reported else "warning",
+        exception=error if is_reported else None,
+    )
+
+
+def _is_of_test_client(request: HttpRequest) -> bool:
+    """Return whether Django's test client sent the request. After got_request_exception, that client raises the error
+    instead of returning the response."""
+    return hasattr(request, "_dont_enforce_csrf_checks")
 
 
 def _render(name: str) -> str | None:
@@ -145,10 +177,23 @@ def _set_cookie(response: HttpResponse, mark: str) -> None:
         )
 
 
-def _remember(sender: Any, request: HttpRequest | None = None, **_: Any) -> None:
-    error = sys.exc_info()[1]
-    if request is not None and error is not None and isinstance(_unwrapped(error), GeraftError):
-        setattr(request, RAISED, error)
+def _response_for_exception(request: HttpRequest, exc: Exception) -> HttpResponse:
+    """Answer an error of geraft that a later middleware has raised. Pass every other exception on to Django.
+
+    Django has no hook for the exceptions of middlewares. Its own function reports each of them, so during an outage a
+    middleware that reads the session would cause a mail and an event in the error tracker for every request.
+    """
+    middleware, response = _running.get(), None
+    if middleware is not None and isinstance(_unwrapped(exc), GeraftError) and not settings.DEBUG_PROPAGATE_EXCEPTIONS:
+        response = middleware.process_exception(request, exc)
+    if response is None:
+        return _djangos_response_for_exception(request, exc)
+    if _is_of_test_client(request):  # tests get the exception, whatever the failures of earlier tests
+        got_request_exception.send(sender=None, request=request)
+    # Sentry wraps the same function. If it was set up after this module, it would report every 503 by itself.
+    request._sentry_exception_reported = True
+    return response
 
 
-got_request_exception.connect(_remember, dispatch_uid=__name__)
+_djangos_response_for_exception = exception_handling.response_for_exception
+exception_handling.response_for_exception = _response_for_exception

@@ -9,6 +9,7 @@ from django.conf import settings
 from django.db import connections
 from django.http import HttpRequest, JsonResponse
 from django.urls import Resolver404, URLPattern, URLResolver, get_resolver, path
+from django.utils.log import log_response
 from django.views.decorators.cache import never_cache
 
 from geraft import ReplicatedObject, web
@@ -23,7 +24,10 @@ def ready(request: HttpRequest) -> JsonResponse:
     """Respond with 200 if this node can serve requests, else 503. The first call blocks for a few seconds, until the
     node runs."""
     status, why = web.readiness(lambda: store(ReplicatedObject).node, log.warning)
-    return JsonResponse(why, status=status)
+    response = JsonResponse(why, status=status)
+    if not why["ready"]:  # Django would log this ordinary answer as an error, and mail it to the ADMINS
+        log_response("Not ready: %s", request.path, response=response, request=request, level="info")
+    return response
 
 
 # This is transaction.non_atomic_requests for every alias, without reading the settings during the import. With

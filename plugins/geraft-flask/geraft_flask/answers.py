@@ -1,30 +1,30 @@
-"""HTTP responses for errors of geraft."""
+"""HTTP responses for errors of geraft, and their reports to the error tracker of the site."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any, cast
 
-from flask import Flask, Response, current_app, request
+from flask import Flask, Response, current_app, got_request_exception, request
 from jinja2 import TemplateNotFound
 from werkzeug.exceptions import default_exceptions
 
-from geraft.errors import GeraftError, NothingHappened
+from geraft.errors import GeraftError
+from geraft.frameworks.failure_reports import FailureReports, is_failure
 from geraft.names import printable
 from geraft.web import answer_to
 
 
 def answer_errors(app: Flask) -> None:
     """Register a handler that turns errors into responses, unless the site has a handler for GeraftError."""
+    reports = FailureReports()
 
     def answer(error: GeraftError) -> Response:
         found = answer_to(error)
         if found is None:
             raise error  # an error in the program: status 500, a traceback in the log, the debugger
-        if found.needs_repair:
-            app.logger.error("%s: %s", type(error).__name__, error, exc_info=error)
-        elif found.status >= 500 or isinstance(error, NothingHappened):  # that is 409 after a commit of the request
-            app.logger.warning("%s: %s", type(error).__name__, printable(str(error)))  # the message may quote a visitor
+        _report(app, reports, error, found.status)
         if app.debug and found.message != str(error):
             found = found._replace(sentence=f"{found.message} ({type(error).__name__}: {error})")
         accept = request.headers.get("Accept", "")
@@ -44,6 +44,7 @@ def answer_errors(app: Flask) -> None:
     if GeraftError in app.error_handler_spec[None][None]:
         return
     app.register_error_handler(GeraftError, answer)
+    _end_periods_before_requests(app, reports)
     handle_exception = app.handle_exception
 
     def handle(*given: Any) -> Response:
@@ -58,6 +59,34 @@ def answer_errors(app: Flask) -> None:
         return handle_exception(*given)
 
     app.handle_exception = cast(Any, handle)  # type: ignore[method-assign]
+
+
+def _report(app: Flask, reports: FailureReports, error: GeraftError, status: int) -> None:
+    """Report a failed request as Flask reports an unhandled exception. Above the limit, only log a warning."""
+    if not is_failure(error, status):
+        return
+    template = "%s %s: %d, %s: %s"
+    values = printable(request.method), printable(request.path), status, type(error).__name__, printable(str(error))
+    if not reports.admit(error, status):
+        app.logger.warning(template, *values)
+        return
+    # If SQLAlchemy has wrapped the error, only the wrapper's traceback has the frames of the view.
+    handled = sys.exception()
+    raised = handled if handled is not None and _wrapped_in(handled) is error else error
+    app.logger.error(template, *values, exc_info=raised)
+    got_request_exception.send(app, _async_wrapper=app.ensure_sync, exception=raised)
+
+
+def _end_periods_before_requests(app: Flask, reports: FailureReports) -> None:
+    """Wrap the WSGI app. A before_request hook would not run while the session can't be read."""
+    serve: Callable[..., Any] = app.wsgi_app
+
+    def end_and_serve(*given: Any) -> Any:
+        if reports.has_expired_periods():
+            reports.end_periods(app.logger)
+        return serve(*given)
+
+    app.wsgi_app = cast(Any, end_and_serve)  # type: ignore[method-assign]
 
 
 def _render(name: str) -> str | None:
