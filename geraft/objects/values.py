@@ -442,6 +442,8 @@ def unpack_stream(file: Any) -> Iterator[Any]:
 
 
 def _describe_error(error: Exception) -> str:
+    if msgpack.version < (1, 1):  # every call fails, beginning with one during the import of this package
+        return f"msgpack {msgpack.__version__} is too old for geraft: install msgpack 1.2.1 or later"
     if isinstance(error, UnicodeError):
         return "text with lone surrogates, which is no Unicode: encode it to bytes yourself"
     if "recursion" in str(error):

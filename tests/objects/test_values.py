@@ -418,3 +418,14 @@ def test_plain_dates() -> None:
         time(23, 59),
         Decimal("-0.0"),
     ]
+
+
+def test_msgpack_without_buf_size_is_named_at_the_import() -> None:
+    program = """
+import msgpack
+packer = msgpack.Packer
+msgpack.version, msgpack.Packer = (1, 0, 8), lambda: packer()
+from geraft.structures import Structures
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "is too old for geraft" in done.stderr.splitlines()[-1]

@@ -37,7 +37,9 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
 
     def ready(self) -> None:
         from geraft_django.checks import check_deployment, check_settings, database_entries
+        from geraft_django.options import check_backend_options
 
+        check_backend_options()
         for alias in database_entries():
             with suppress(ImproperlyConfigured):  # the checks or the first use report it
                 connections[alias]  # loads the backend, which guards NAME and `migrate`

@@ -9,16 +9,16 @@ import pytest
 
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
-from geraft_django.options import check_backend_options
 
 BACKENDS = {"CACHES": "geraft_django.cache.GeraftCache", "TASKS": "geraft_django.tasks.GeraftTasks"}
 
 
 def start_with(setting: str, options: Any) -> None:
     with override_settings(**{setting: {"default": {"BACKEND": BACKENDS[setting], "OPTIONS": options}}}):
-        check_backend_options()
+        apps.get_app_config("geraft").ready()
 
 
 @pytest.mark.parametrize(

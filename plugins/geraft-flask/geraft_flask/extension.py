@@ -17,6 +17,7 @@ from geraft.sites import OWN_WRITES
 from geraft.structures import Structures
 from geraft.web import SiteNames
 from geraft_flask.answers import answer_errors
+from geraft_flask.backend_checks import check_flask_session
 from geraft_flask.commands import command_for
 from geraft_flask.databases import mark_requests
 from geraft_flask.own_writes import watch_visits
@@ -70,6 +71,7 @@ class Geraft(Generic[Object]):
                 f"the site has a Geraft with the prefix {self._prefix} already: choose another prefix for this one"
             )
         settings = read_settings(app.config, self._prefix)
+        check_flask_session(app.config)
         visits = watch_visits(app, name) if settings.consistency == OWN_WRITES else None
         app.extensions[name] = node_of(app, self._prefix).set_up(self._make, visits)
         self._apps.append(app)

@@ -6,6 +6,7 @@ import math
 import runpy
 from datetime import timedelta
 from importlib import metadata
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 from flask import Flask
 from flask_caching import Cache
 from flask_limiter import Limiter
-from geraft_flask import rate_limits
+from geraft_flask import Geraft, rate_limits
 from geraft_flask.backend_checks import check_flask_session
 from geraft_flask.cache import GeraftCache
 from limits.storage import SCHEMES
@@ -77,3 +78,10 @@ def test_storage_has_the_interface_of_limits_3(
 def test_flask_session_that_has_the_type_is_accepted(monkeypatch: pytest.MonkeyPatch, version: str, kind: str) -> None:
     monkeypatch.setattr(metadata, "version", lambda name: version)
     check_flask_session({"SESSION_TYPE": kind, "SESSION_CACHELIB": GeraftCache("sessions")})
+
+
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+def test_old_flask_session_stops_the_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, version: str) -> None:
+    monkeypatch.setattr(metadata, "version", lambda name: version)
+    with pytest.raises(ConfigError, match=f"needs Flask-Session 0.7 or later, but {version} is installed"):
+        Geraft(new_site(GERAFT_DIRECTORY=tmp_path, SESSION_TYPE="cachelib", SESSION_CACHELIB=GeraftCache("sessions")))

@@ -140,6 +140,10 @@ class Tasks:
         failed_max: int = FAILED_MAX,
     ) -> None:
         _check_count(failed_max, "failed_max")
+        if not isinstance(name, str):
+            raise ConfigError(f"name must be text, not {name!r}")
+        if not isinstance(lease_seconds, int | float) or not 0 < lease_seconds <= SECONDS_MAX:
+            raise ConfigError(f"lease_seconds must be above 0 and at most {SECONDS_MAX:.0f}, not {lease_seconds!r}")
         if result_seconds and not (isinstance(result_seconds, int | float) and result_seconds > 0):
             raise ConfigError(f"result_seconds must be 0 or more, not {result_seconds!r}")
         self.known: dict[str, Task[Any, Any]] = {}
