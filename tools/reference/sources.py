@@ -172,7 +172,7 @@ def parameters_in(arguments: ast.arguments, module: Module) -> list[str]:
         shown.insert(len(arguments.posonlyargs), "/")
     if arguments.vararg or arguments.kwonlyargs:
         shown.append(f"*{show(arguments.vararg)}" if arguments.vararg else "*")
-    shown += map(show, arguments.kwonlyargs)
+    shown += [show(each) for each in arguments.kwonlyargs if not each.arg.startswith("_")]
     if arguments.kwarg:
         shown.append(f"**{show(arguments.kwarg)}")
     return shown

@@ -30,6 +30,8 @@ from geraft_django.urls import asks_for_readiness, ready
 
 log = Logger(__name__)
 
+RAISED = "_geraft_error"
+"""Name of the request attribute that holds an exception raised by another middleware."""
 REPORT_LOGGER = "django.request.geraft"
 """The logger for failed requests. Its records reach the handlers of django.request, which mail the ADMINS. Sentry
 ignores django.request itself."""
@@ -185,6 +187,7 @@ def _response_for_exception(request: HttpRequest, exc: Exception) -> HttpRespons
     """
     middleware, response = _running.get(), None
     if middleware is not None and isinstance(_unwrapped(exc), GeraftError) and not settings.DEBUG_PROPAGATE_EXCEPTIONS:
+        setattr(request, RAISED, exc)
         response = middleware.process_exception(request, exc)
     if response is None:
         return _djangos_response_for_exception(request, exc)
