@@ -249,7 +249,8 @@ def serve(request: http.HttpRequest, name: str, storage: str = "default") -> htt
 
     storage: the key of a GeraftStorage in STORAGES.
     """
-    if ".." in os.fspath(name).split("/"):
+    # In a URL, "." could pass for the name of a folder. Browsers never send it, but the site's own names may have it.
+    if ".." in os.fspath(name).split("/") or "." in request.path.split("/"):
         raise http.Http404(f"the name {name!r} leaves its folder")
     try:
         file = Upload(storages[storage].uploads, clean_name(name, http.Http404))

@@ -32,7 +32,7 @@ from django.db.models.fields.files import FieldFile, FileField
 from django.http import HttpRequest, HttpResponse
 from django.test import AsyncClient, Client, override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
-from django.urls import path
+from django.urls import path, re_path
 from geraft_django import opened, store
 from geraft_django.storage import GeraftStorage, serve
 from geraft_django.test import GeraftTestMixin
@@ -437,6 +437,14 @@ def test_urls_of_the_manual_serve_only_the_public_folder(storage: Any, page: str
         assert Client().get("/media/public/a..b").getvalue() == b"text"
         for name in "secret", "publications/a", "public/../secret", "public/%2e%2e%2fsecret", "public/..%5csecret":
             assert Client().get(f"/media/{name}").status_code == 404, name
+
+
+def test_dot_in_a_url_does_not_pass_for_a_folder(storage: Any) -> None:
+    storage.save("img/secret", ContentFile("text"))
+    patterns = [re_path(r"^media/(?P<name>[^/]+/img/.+)", serve), path("own", serve, {"name": "./img/secret"})]
+    with override_settings(ROOT_URLCONF=type("Urls", (), {"urlpatterns": patterns})):
+        found = [Client().get(url).status_code for url in ("/media/./img/secret", "/media/%2e/img/secret", "/own")]
+    assert found == [404, 404, 200]
 
 
 def test_path_needs_its_option_and_stands_for_the_name(storage: Any, tmp_path: Path) -> None:

@@ -55,7 +55,8 @@ def send(name: str) -> Response:
     The function checks no permissions. A name with the component ".." is invalid here, so that it can't leave the
     folder with which it begins.
     """
-    if ".." in os.fspath(name).split("/"):
+    # In a URL, "." could pass for the name of a folder. Browsers never send it, but the site's own names may have it.
+    if ".." in os.fspath(name).split("/") or "." in request.path.split("/"):
         abort(404)
     try:
         file = Upload(files(), name)

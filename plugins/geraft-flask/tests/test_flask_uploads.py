@@ -57,6 +57,14 @@ def test_view_of_the_manual_serves_only_the_public_folder(app: Flask) -> None:
         assert app.test_client().get(f"/media/{name}").status_code == 404, name
 
 
+def test_dot_is_refused_in_a_url_but_not_in_a_name_of_the_site(app: Flask) -> None:
+    with app.test_request_context("/own"):
+        uploads.save("public/dotted", io.BytesIO(b"text"))
+        assert uploads.send("./public/dotted").status_code == 200
+    found = [app.test_client().get(f"/media/{name}").status_code for name in ("dotted", "./dotted", "%2e/dotted")]
+    assert found == [200, 404, 404]
+
+
 def test_file_is_read_by_a_path_outside_the_static_folder(app: Flask, tmp_path: Path) -> None:
     with app.app_context():
         uploads.save("logo.png", io.BytesIO(b"logo"))
