@@ -208,8 +208,11 @@ def _has_view_for_uploads(prefix: str) -> bool:
     for route, pattern in _routes(get_resolver()):
         if route == catch_all:
             break  # It hides the later patterns.
-        takes_names = route.replace("\\", "").startswith(f"{prefix}/") and pattern.pattern.regex.groups
-        if takes_names and pattern.callback is not static.serve:
+        before, found, below = route.replace("\\", "").partition(f"{prefix}/")
+        takes_names = found and not before and pattern.pattern.regex.groups
+        # With the folder outside the name, geraft's view serves every upload, and none at its own URL.
+        drops_folder = pattern.lookup_str == "geraft_django.storage.serve" and below[:1].isalnum()
+        if takes_names and not drops_folder and pattern.callback is not static.serve:
             return True
     return False
 

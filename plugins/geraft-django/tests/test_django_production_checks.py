@@ -73,6 +73,7 @@ PUBLIC = re_path(r"^media/(?P<name>public/.+)", serve)
         ("/media/", [path("media/", include([path("logos/<name>", lambda request, name: None)]))], True),
         ("/media/", [re_path("^media/(?P<path>.*)$", static.serve), PUBLIC], False),
         ("/media/", [path("media/contact", lambda request: None)], False),
+        ("/media/", [path("media/public/<path:name>", serve)], False),
         ("/media/", [], False),
         ("/files/", [SERVED], False),
         ("", [SERVED], False),
