@@ -349,6 +349,7 @@ def _run_for_variables(site: Site, storage: DiskStorage, factory: Callable[[], A
     settings.
     """
     from geraft.frameworks.own_class import has_own_class
+    from geraft.settings.backup_record import with_recorded_settings
 
     is_new = not os.path.exists(storage.path)
     if factory is None:
@@ -368,7 +369,8 @@ def _run_for_variables(site: Site, storage: DiskStorage, factory: Callable[[], A
         click.echo(
             "geraft: the new node has the class Structures; a site with a class of its own needs --app", err=True
         )
-    return replace(site, app=factory or site.app, role="own").open()
+    backup = site.backup and with_recorded_settings(site.directory, site.backup)
+    return replace(site, app=factory or site.app, role="own", backup=backup).open()
 
 
 def _missing_class(directory: str, example: str = DEFAULT_CLASS) -> Failed:

@@ -10,6 +10,7 @@ from geraft.common.logs import Logger
 from geraft.frameworks.first_leader import FirstLeaderWait
 from geraft.frameworks.own_class import mark_own_class
 from geraft.node.opened_node import OpenedNode
+from geraft.settings.backup_record import record_backup
 from geraft.sites import OWN_WRITES, SiteSettings, consistency_of_structures
 from geraft.structures import Structures
 from geraft.web import Visits
@@ -32,7 +33,10 @@ def open_store(
     """
     if settings.has_several_members and (risk := settings.risk_of_deploys(code_directories)):
         log.warning("%s", risk)
-    opened = settings.of_node(app).open(site_keys)
+    site = settings.of_node(app)
+    opened = site.open(site_keys)
+    if site.backup is not None:
+        record_backup(site.directory, site.backup)
     if app is not Structures:
         mark_own_class(settings.directory)
     if settings.has_several_members or settings.listen:  # other machines may have joined at that address

@@ -13,6 +13,7 @@ from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
+from geraft.settings.backup_record import with_recorded_settings
 from geraft.settings.misspelt import warn_of_misspelt_variables
 from geraft.settings.reader import read_site_settings, site_variables
 from geraft.sites import SETTING_NAMES, Site, SiteSettings, read_setting
@@ -81,11 +82,13 @@ def site_of_url(settings: SiteSettings, app: Callable[[], Any]) -> Site:
         return replace(site, backup=None)
     if site.backup is not None:
         try:
-            site.backup.check()
+            backup = with_recorded_settings(site.directory, site.backup)
+            backup.check()
         except ConfigError as error:
             log.error("this process makes no backup while it runs the node of %s: %s", site.directory, error)
             return replace(site, backup=None)
-    elif "BACKUP_URL" in site_variables() and not _directory_in_environment() and not _loaded_sites():
+        return replace(site, backup=backup)
+    if "BACKUP_URL" in site_variables() and not _directory_in_environment() and not _loaded_sites():
         log.error(
             "this process makes no backup while it runs the node of %s, because GERAFT_BACKUP_URL applies only to the"
             " directory of the site: name that directory in GERAFT_DIRECTORY",

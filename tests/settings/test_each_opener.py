@@ -14,9 +14,11 @@ from geraft import Config
 from geraft.backups.settings import ContinuousBackup
 from geraft.cli import main
 from geraft.errors import ConfigError
+from geraft.frameworks.site_store import open_store
 from geraft.security.secret import SecretTls, new_secret
 from geraft.settings import misspelt
 from geraft.sites import SETTING_NAMES, SiteSettings
+from geraft.structures import Structures
 
 for package in ("apsw", "fsspec", "geraft_django", "geraft_flask", "geraft_jobs"):
     pytest.importorskip(package, reason="make .venv/dev installs it")
@@ -136,6 +138,20 @@ def test_opener_passes_the_keys(arguments_of: Arguments, opener: Any, tmp_path: 
     assert found["backup"].key_file == str(key)
     with pytest.raises(Exception, match="missing-certificates"):
         arguments_of(opener, SECRET="", TLS_DIR=str(tmp_path / "missing-certificates"))
+
+
+@pytest.mark.parametrize("opener", [*URLS, open_command])
+def test_backup_keeps_the_key_and_the_retention_in_the_code_of_the_site(
+    arguments_of: Arguments, opener: Any, tmp_path: Path
+) -> None:
+    (key := tmp_path / "key").write_text("ab" * 32)
+    (tmp_path / "n1" / "log.db.lock").touch()
+    for key_file, days in ((str(key), 90), ("", 30)):
+        site = SiteSettings(str(tmp_path / "n1"), backup_url="/saved", backup_key_file=key_file, backup_keep_days=days)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("geraft.sites.Site.open", lambda *_: None)
+            open_store(site, Structures, (), bool)
+        assert arguments_of(opener, **BACKUP)["backup"] == ContinuousBackup("/saved", key_file, days)
 
 
 @pytest.mark.parametrize("opener", OPENERS)

@@ -1,0 +1,50 @@
+"""Passes the key file and the retention of a site's backup to processes that do not load the site's code.
+
+A site may have BACKUP_URL in a variable, and the other settings of the backup in its code. With the variables alone, a
+process would upload unencrypted data, and would delete backups that the site keeps.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from dataclasses import replace
+
+from geraft.backups.settings import ContinuousBackup
+from geraft.errors import ConfigError
+from geraft.files import new_file, open_file, write_all
+
+RECORD_NAME = "backup-settings"
+
+
+def record_backup(directory: str, backup: ContinuousBackup) -> None:
+    """Store the path of the key file and the retention in the data directory, unless they are stored already."""
+    with suppress(ConfigError):
+        if _read(directory, backup) == backup:
+            return
+    path = os.path.abspath(os.path.join(directory, RECORD_NAME))
+    content = json.dumps({"key_file": backup.key_file, "keep_days": backup.keep_days}).encode()
+    with suppress(OSError):  # a full disk must not stop the site
+        with new_file(path, f"{path}.{os.urandom(4).hex()}") as descriptor:
+            write_all(descriptor, [content], 0)
+        os.close(descriptor)
+
+
+def with_recorded_settings(directory: str, backup: ContinuousBackup) -> ContinuousBackup:
+    """Return the backup with the site's key file if it has none, and with the longer retention. Raises ConfigError."""
+    recorded = _read(directory, backup) or backup
+    keep_days = max(backup.keep_days, recorded.keep_days)
+    return replace(backup, key_file=backup.key_file or recorded.key_file, keep_days=keep_days)
+
+
+def _read(directory: str, backup: ContinuousBackup) -> ContinuousBackup | None:
+    path = os.path.join(directory, RECORD_NAME)
+    try:
+        with open(open_file(path, os.O_RDONLY), "rb") as file:
+            fields = json.load(file)
+        return replace(backup, key_file=fields["key_file"], keep_days=fields["keep_days"])
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, TypeError, KeyError) as error:
+        raise ConfigError(f"{path} can't be read ({error}): start the site, which writes it again") from None
