@@ -35,11 +35,13 @@ def path(
 ) -> str:
     """Return the path of a read-only local copy of the current content. Writes to it are never replicated.
 
-    The path of a missing file can be neither read nor created.
+    The path of a missing file can be neither read nor created. A name with the component ".." is invalid, as in `send`.
 
     copies_directory: a local directory for the copies. Raises ConfigError if it lies in a static folder.
     copies_bytes_max: the total size above which the least recently used copies are removed.
     """
+    if ".." in os.fspath(name).split("/"):
+        raise ValueError(f"the name {name!r} leaves its folder")
     served = [one.static_folder for one in (current_app, *current_app.blueprints.values())]
     return UploadCopies(copies_directory, "uploads", copies_bytes_max, served).path(files(), name)
 

@@ -71,6 +71,8 @@ def test_file_is_read_by_a_path_outside_the_static_folder(app: Flask, tmp_path: 
         assert Path(uploads.path("logo.png", copies_directory=tmp_path)).read_bytes() == b"logo"
         with pytest.raises(ConfigError, match="everybody"):
             uploads.path("logo.png", copies_directory=f"{app.static_folder}/copies")
+        with pytest.raises(ValueError, match="leaves its folder"):
+            uploads.path("public/../logo.png", copies_directory=tmp_path)
 
 
 def test_file_is_saved_opened_and_deleted(app: Flask) -> None:
