@@ -61,6 +61,14 @@ class Claim:
         name = self.newest_of(self._place.names(datetime.now(UTC)))
         return name if name and self.history_of(name) else ""
 
+    def check_unencrypted(self) -> None:
+        """Raise if the newest full backup is encrypted."""
+        if (names := self._place.names(datetime.now(UTC))) and self._read_head(names[-1])[1]:
+            raise ConfigError(
+                f"the backup in {self._place.url} is encrypted, but the process that runs the node has no key: start"
+                " the site, or set GERAFT_BACKUP_KEY_FILE"
+            )
+
     def check_free(self) -> None:
         """Raise unless this history owns the URL, or may take it over."""
         place, now = self._place, datetime.now(UTC)

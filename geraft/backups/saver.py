@@ -95,6 +95,7 @@ class Saver:
     ) -> None:
         self._client, self._key_file, self._say, self._warn = client, settings.key_file, say, warn
         self._place, self._kept = BackupDirectory(settings.url), timedelta(days=settings.keep_days)
+        self._may_lack_key = settings._may_lack_key and not settings.key_file
         self._segment_seconds = settings.segment_seconds
         self._poll_seconds = min(POLL_SECONDS, settings.segment_seconds)
         self._reader = secrets.randbits(63) + 1
@@ -195,6 +196,8 @@ class Saver:
     # Segments
 
     def _save_run(self, claim: Claim) -> None:
+        if self._may_lack_key:
+            claim.check_unencrypted()
         after = self._find_end(claim)
         after = self._save_first_full() if after is None else after
         run = after.entry.index + 1

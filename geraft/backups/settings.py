@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from importlib.util import find_spec
+from typing import ClassVar
 
 from geraft.common.urls import with_safe_repr, without_secrets
 from geraft.errors import ConfigError
@@ -32,6 +33,9 @@ class ContinuousBackup:
     key_file: str = ""
     keep_days: float = KEEP_DAYS
     segment_seconds: float = SEGMENT_SECONDS
+
+    _may_lack_key: ClassVar[bool] = False
+    """Whether the site may have a key file that these settings do not name."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.url, str | os.PathLike) or not ("://" in str(self.url) or os.path.isabs(self.url)):

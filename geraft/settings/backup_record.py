@@ -11,11 +11,18 @@ import os
 from contextlib import suppress
 from dataclasses import replace
 
-from geraft.backups.settings import ContinuousBackup
+from geraft.backups.settings import KEEP_DAYS_MAX, ContinuousBackup
 from geraft.errors import ConfigError
 from geraft.files import new_file, open_file, write_all
+from geraft.settings.reader import site_variables
 
 RECORD_NAME = "backup-settings"
+
+
+class UnconfirmedBackup(ContinuousBackup):
+    """The backup of the variables in a directory without a record. It adds no plain files to an encrypted backup."""
+
+    _may_lack_key = True
 
 
 def record_backup(directory: str, backup: ContinuousBackup) -> None:
@@ -32,8 +39,14 @@ def record_backup(directory: str, backup: ContinuousBackup) -> None:
 
 
 def with_recorded_settings(directory: str, backup: ContinuousBackup) -> ContinuousBackup:
-    """Return the backup with the site's key file if it has none, and with the longer retention. Raises ConfigError."""
-    recorded = _read(directory, backup) or backup
+    """Return the backup with the site's key file if it has none, and with the longer retention. Raises ConfigError.
+
+    Without a record the site's retention is unknown, so only an explicit variable lets the backup delete files.
+    """
+    recorded = _read(directory, backup)
+    if recorded is None:
+        keep_days = backup.keep_days if "BACKUP_KEEP_DAYS" in site_variables() else KEEP_DAYS_MAX
+        return UnconfirmedBackup(backup.url, backup.key_file, keep_days, backup.segment_seconds)
     keep_days = max(backup.keep_days, recorded.keep_days)
     return replace(backup, key_file=backup.key_file or recorded.key_file, keep_days=keep_days)
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from geraft.backups.settings import KEEP_DAYS_MAX
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.settings.backup_record import with_recorded_settings
@@ -50,7 +51,7 @@ def read_url_settings(
     general_names: the settings whose variables apply to any directory.
     """
     given: dict[str, Any] = {}
-    if loaded := [site for site in _loaded_sites() if _is_same(site.directory, directory)]:
+    if loaded := _loaded_sites_of(directory):
         given = {name: getattr(loaded[-1], name.lower()) for name in SETTING_NAMES}
         if given["ROLE"] != "spawn":
             del given["ROLE"]  # the other roles describe the processes of the site, and not the node
@@ -82,11 +83,14 @@ def site_of_url(settings: SiteSettings, app: Callable[[], Any]) -> Site:
         return replace(site, backup=None)
     if site.backup is not None:
         try:
-            backup = with_recorded_settings(site.directory, site.backup)
+            has_code = bool(_loaded_sites_of(site.directory))
+            backup = site.backup if has_code else with_recorded_settings(site.directory, site.backup)
             backup.check()
         except ConfigError as error:
             log.error("this process makes no backup while it runs the node of %s: %s", site.directory, error)
             return replace(site, backup=None)
+        if site.backup.keep_days < backup.keep_days == KEEP_DAYS_MAX:
+            log.warning("this process deletes no old backups until you set GERAFT_BACKUP_KEEP_DAYS")
         return replace(site, backup=backup)
     if "BACKUP_URL" in site_variables() and not _directory_in_environment() and not _loaded_sites():
         log.error(
@@ -99,6 +103,10 @@ def site_of_url(settings: SiteSettings, app: Callable[[], Any]) -> Site:
 
 def _loaded_sites() -> list[SiteSettings]:
     return [site for find in LOADED_SITES for site in find()]
+
+
+def _loaded_sites_of(directory: str) -> list[SiteSettings]:
+    return [site for site in _loaded_sites() if _is_same(site.directory, directory)]
 
 
 def _directory_in_environment() -> str:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from geraft import Config
-from geraft.backups.settings import ContinuousBackup
+from geraft.backups.settings import KEEP_DAYS_MAX, ContinuousBackup
 from geraft.cli import main
 from geraft.errors import ConfigError
 from geraft.frameworks.site_store import open_store
@@ -25,7 +25,7 @@ for package in ("apsw", "fsspec", "geraft_django", "geraft_flask", "geraft_jobs"
 
 STRUCTURES = "geraft.structures:Structures"
 ADDRESS, OTHER = "127.0.0.1:7001", "127.0.0.2:7001"
-BACKUP = {"BACKUP_URL": "/saved"}
+BACKUP = {"BACKUP_URL": "/saved", "BACKUP_KEEP_DAYS": "7"}
 CASES: dict[str, tuple[dict[str, str], str, Any]] = {
     "ID": ({"ID": "n2", "MEMBERS": f"n1={ADDRESS},n2={OTHER}"}, "id", "n2"),
     "MEMBERS": ({"MEMBERS": f"n1={OTHER}"}, "members", {"n1": OTHER}),
@@ -127,7 +127,8 @@ def test_opener_passes_the_setting(arguments_of: Arguments, opener: Any, setting
     variables, name, value = CASES[setting]
     if opener is open_command:
         value = OF_THE_COMMAND.get(name, value)
-    assert arguments_of(opener, **variables)[name] == value
+    found = arguments_of(opener, **variables)[name]
+    assert (ContinuousBackup(**vars(found)) if name == "backup" else found) == value
 
 
 @pytest.mark.parametrize("opener", OPENERS)
@@ -152,6 +153,11 @@ def test_backup_keeps_the_key_and_the_retention_in_the_code_of_the_site(
             patch.setattr("geraft.sites.Site.open", lambda *_: None)
             open_store(site, Structures, (), bool)
         assert arguments_of(opener, **BACKUP)["backup"] == ContinuousBackup("/saved", key_file, days)
+
+
+@pytest.mark.parametrize("opener", [*URLS, open_command])
+def test_unknown_retention_of_the_site_deletes_no_backups(arguments_of: Arguments, opener: Any) -> None:
+    assert arguments_of(opener, BACKUP_URL="/saved")["backup"].keep_days == KEEP_DAYS_MAX
 
 
 @pytest.mark.parametrize("opener", OPENERS)

@@ -107,6 +107,22 @@ def test_process_without_the_backup_gives_the_node_up_unasked(site: Site, monkey
 
 
 @pytest.mark.slow
+def test_worker_without_the_key_adds_no_plain_file_to_an_encrypted_backup(site: Site, tmp_path: Path) -> None:
+    (key := tmp_path / "key").write_text("ab" * 32)
+    saved, (address,) = tmp_path / "saved", site.seeds()
+    site = replace(site, backup=ContinuousBackup(str(saved), str(key)))
+    with site.open() as store:  # without a framework, which would record the key file
+        store.dict("salaries")["ann"] = "confidential"
+        wait_until("the backup runs", lambda: store.node.status().backup_age_seconds, 90)
+    variables = {"GERAFT_DIRECTORY": site.directory, "GERAFT_MEMBERS": f"n1={address}", "GERAFT_BACKUP_URL": str(saved)}
+    with running(BROKER, {"DIRECTORY": site.directory}, **variables):
+        wait_until("the check fails", lambda: "is encrypted" in failure_of_check(site), 60)
+        with site.open():
+            wait_until("the site continues the backup", lambda: not failure_of_check(site), 90)
+    assert not any(b"confidential" in file.read_bytes() for file in saved.rglob("*") if file.is_file())
+
+
+@pytest.mark.slow
 def test_backup_that_the_node_does_not_make_is_an_error(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     def is_logged_by_an_open() -> bool:
         with site.open():
