@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from geraft.calls.web_requests import may_have_committed
+from geraft.calls.web_requests import may_have_committed, present_request, request_block
 from geraft.errors import Rejected
 from geraft.threads.native import monotonic
 
@@ -20,6 +23,21 @@ REPORTS_MAX = 10
 def is_failure(error: BaseException, status: int) -> bool:
     """Return whether the present request has failed. A refusal is an ordinary answer, unless it follows a change."""
     return status >= HTTPStatus.INTERNAL_SERVER_ERROR or not isinstance(error, Rejected) or may_have_committed()
+
+
+@contextmanager
+def reporting() -> Iterator[None]:
+    """Keep the log handlers and signal receivers that run in the block from changing the answer to the request.
+
+    They may use the cluster, for example to queue a mail. Their writes do not count as changes of the request. Their
+    errors are printed, because logging them could fail in the same way.
+    """
+    with request_block(present_request().description):
+        present_request().commits = set()
+        try:
+            yield
+        except Exception:
+            traceback.print_exc()
 
 
 @dataclass
@@ -67,8 +85,9 @@ class FailureReports:
             has_ended = period.ends_at <= monotonic() and self._periods.pop(kind, None) is period
             if has_ended and period.failures > period.reports_max:
                 left_out = self._left_out[kind] = period.failures - period.reports_max
-                logger.error(
-                    "%d more requests have failed with status %d (%s), and were logged only as warnings",
-                    left_out,
-                    *kind,
-                )
+                with reporting():
+                    logger.error(
+                        "%d more requests have failed with status %d (%s), and were logged only as warnings",
+                        left_out,
+                        *kind,
+                    )

@@ -20,7 +20,7 @@ from django.utils.log import log_response
 from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
-from geraft.frameworks.failure_reports import FailureReports, is_failure
+from geraft.frameworks.failure_reports import FailureReports, is_failure, reporting
 from geraft.frameworks.fills import begin_fills
 from geraft.node.web_servers import finish_loading
 from geraft.web import answer_to
@@ -119,21 +119,26 @@ class GeraftMiddleware:
 def _report(request: HttpRequest, response: HttpResponse, error: BaseException) -> None:
     """Report a failed request as Django reports an unhandled exception. Above the limit, only log warnings."""
     cause, status = _unwrapped(error), response.status_code
-    log.warning("%s %s: %d, %s: %s", request.method, request.path, status, type(cause).__name__, cause)
+    with reporting():
+        log.warning("%s %s: %d, %s: %s", request.method, request.path, status, type(cause).__name__, cause)
     is_reported = is_failure(cause, status) and _reports.admit(cause, status)
     if is_reported and not _is_of_test_client(request):
-        got_request_exception.send(sender=None, request=request)
-    # After log_response(), Django does not log the response again, which would send a mail for each 503.
-    log_response(
-        "%s: %s",
-        response.reason_phrase,
-        request.path,
-        response=response,
-        request=request,
-        logger=logging.getLogger(REPORT_LOGGER if is_reported else "django.request"),
-        level="error" if is_reported else "warning",
-        exception=error if is_reported else None,
-    )
+        with reporting():
+            got_request_exception.send(sender=None, request=request)
+    with reporting():
+        log_response(
+            "%s: %s",
+            response.reason_phrase,
+            request.path,
+            response=response,
+            request=request,
+            logger=logging.getLogger(REPORT_LOGGER if is_reported else "django.request"),
+            level="error" if is_reported else "warning",
+            exception=error if is_reported else None,
+        )
+    # Django must not log the response again, which would send a mail for each 503. log_response() sets this attribute
+    # only if all handlers succeed.
+    response._has_been_logged = True
 
 
 def _is_of_test_client(request: HttpRequest) -> bool:

@@ -112,3 +112,22 @@ def test_readiness_page_mails_nobody(cluster: Any, get: Callable[[str], int]) ->
     with override_settings(MIDDLEWARE=[]):
         assert get("/health/") == 503
     assert mail.outbox == []
+
+
+def queue_mail(*arguments: Any, **others: Any) -> None:
+    store().queue("mail").put("a report")
+
+
+@pytest.mark.parametrize("url", ["/total", "/enter/bob"], ids=["view", "middleware"])
+def test_report_that_needs_the_cluster_does_not_break_the_answer(
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, url: str
+) -> None:
+    monkeypatch.setattr(mail, "mail_admins", queue_mail)
+    cluster.unreachable = NoLeader("cut off")
+    got_request_exception.connect(queue_mail)
+    try:
+        for _ in range(2):
+            assert {WSGIHandler().get_response(RequestFactory().get(url)).status_code for _ in range(5)} == {503}
+            monkeypatch.setattr(failure_reports, "monotonic", lambda: cluster.seconds + failure_reports.PERIOD_SECONDS)
+    finally:
+        got_request_exception.disconnect(queue_mail)

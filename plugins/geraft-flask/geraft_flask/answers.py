@@ -11,7 +11,7 @@ from jinja2 import TemplateNotFound
 from werkzeug.exceptions import default_exceptions
 
 from geraft.errors import GeraftError
-from geraft.frameworks.failure_reports import FailureReports, is_failure
+from geraft.frameworks.failure_reports import FailureReports, is_failure, reporting
 from geraft.names import printable
 from geraft.web import answer_to
 
@@ -68,13 +68,16 @@ def _report(app: Flask, reports: FailureReports, error: GeraftError, status: int
     template = "%s %s: %d, %s: %s"
     values = printable(request.method), printable(request.path), status, type(error).__name__, printable(str(error))
     if not reports.admit(error, status):
-        app.logger.warning(template, *values)
+        with reporting():
+            app.logger.warning(template, *values)
         return
     # If SQLAlchemy has wrapped the error, only the wrapper's traceback has the frames of the view.
     handled = sys.exception()
     raised = handled if handled is not None and _wrapped_in(handled) is error else error
-    app.logger.error(template, *values, exc_info=raised)
-    got_request_exception.send(app, _async_wrapper=app.ensure_sync, exception=raised)
+    with reporting():
+        app.logger.error(template, *values, exc_info=raised)
+    with reporting():
+        got_request_exception.send(app, _async_wrapper=app.ensure_sync, exception=raised)
 
 
 def _end_periods_before_requests(app: Flask, reports: FailureReports) -> None:

@@ -68,3 +68,20 @@ def test_outage_hides_no_half_done_request(app: Flask, caplog: Any, monkeypatch:
 
 def test_nested_request_keeps_the_record_of_writes(app: Flask) -> None:
     assert app.test_client().get("/fail/outage?credit&nested").status_code == 409
+
+
+def fail_again(*arguments: Any, **others: Any) -> Any:
+    raise NoLeader("still cut off")
+
+
+def test_failing_report_does_not_break_the_answer(app: Flask, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app.logger, "callHandlers", fail_again)
+    with got_request_exception.connected_to(fail_again, app):
+        assert [app.test_client().get("/fail/outage").status_code for _ in range(5)] == [503] * 5
+        assert app.test_client().get("/fail/outage?credit").status_code == 409
+
+
+def test_write_of_a_report_is_no_change_of_the_request(app: Flask) -> None:
+    app.after_request(fail_again)
+    with got_request_exception.connected_to(lambda _, **others: current_geraft.queue("mail").put("a report"), app):
+        assert app.test_client().get("/fail/outage").status_code == 503
