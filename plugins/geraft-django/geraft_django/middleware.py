@@ -67,6 +67,8 @@ class GeraftMiddleware:
         finish_loading()
 
     def __call__(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
+        # Later middlewares of many sites set the test client's attribute too, to turn the CSRF check off.
+        request._geraft_is_of_test_client = _is_of_test_client(request)
         if self._asynchronous:
             return self._acall(request)
         if asks_for_readiness(request):
@@ -144,7 +146,7 @@ def _report(request: HttpRequest, response: HttpResponse, error: BaseException) 
 def _is_of_test_client(request: HttpRequest) -> bool:
     """Return whether Django's test client sent the request. After got_request_exception, that client raises the error
     instead of returning the response."""
-    return hasattr(request, "_dont_enforce_csrf_checks")
+    return getattr(request, "_geraft_is_of_test_client", hasattr(request, "_dont_enforce_csrf_checks"))
 
 
 def _render(name: str) -> str | None:

@@ -17,7 +17,7 @@ from django.core import mail
 from django.core.cache import cache
 from django.core.handlers.wsgi import WSGIHandler
 from django.core.signals import got_request_exception
-from django.test import AsyncClient, Client, RequestFactory, override_settings
+from django.test import AsyncClient, Client, RequestFactory, modify_settings, override_settings
 from django.urls import include, path
 from geraft_django import middleware, store
 
@@ -81,10 +81,20 @@ def test_outage_hides_no_half_done_request(cluster: Any, caplog: Any, get: Calla
     assert "5 failures like this were left out" in mail.outbox[-1].body
 
 
+def disable_csrf(get_response: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    def serve(request: Any) -> Any:
+        request._dont_enforce_csrf_checks = True
+        return get_response(request)
+
+    return serve
+
+
+@pytest.mark.parametrize("further", [[], [f"{__name__}.disable_csrf"]], ids=["with CSRF", "without CSRF"])
 @pytest.mark.parametrize("url", ["/total", "/enter/bob"], ids=["view", "middleware"])
-def test_signal_has_the_same_limit(cluster: Any, url: str) -> None:
+def test_signal_has_the_same_limit(cluster: Any, url: str, further: list[str]) -> None:
     cluster.unreachable = NoLeader("cut off")
-    signalled, handler = [], WSGIHandler()
+    with modify_settings(MIDDLEWARE={"append": further}):
+        signalled, handler = [], WSGIHandler()
 
     def receive(**_: Any) -> None:
         signalled.append(type(sys.exception()))
