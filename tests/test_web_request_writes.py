@@ -139,6 +139,16 @@ def test_too_large_command_does_not_deny_an_earlier_change() -> None:
         assert answer_to(CommandTooLarge("")) == Answer(413, {}, f"This is too large to store. {PARTLY_DONE}")
 
 
+def test_command_that_the_cluster_lacks_does_not_deny_an_earlier_change() -> None:
+    shop = Shop.over(MemoryCluster(Structures))
+    with request_block():
+        with pytest.raises(Refused, match="nothing was written") as refused:
+            shop.cache_order(1)
+        assert answer_to(refused.value) == Answer(409, {}, str(refused.value))
+        MemoryCluster(Shop).object().cache_order(1)
+        assert answer_to(refused.value) == Answer(409, {}, PARTLY_DONE)
+
+
 def test_exceptions_name_existing_commands_and_all_of_caches() -> None:
     commands = {one.name for one in Structures._geraft_methods.values() if one.noun == "command"}
     assert {name for name in commands if name.startswith("cache_")} <= set(EXCEPTIONS) <= commands

@@ -39,7 +39,14 @@ from geraft.objects.calls import (
 )
 from geraft.objects.command_future import CommandFuture
 from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise
-from geraft.objects.versions import AGAIN_SECONDS, VersionSelector, call_as, capabilities_of, why_level_too_low
+from geraft.objects.versions import (
+    AGAIN_SECONDS,
+    CallUnsupported,
+    VersionSelector,
+    call_as,
+    capabilities_of,
+    why_level_too_low,
+)
 from geraft.threads.native import fork_lock, monotonic
 from geraft.threads.waiters import check_timeout
 
@@ -361,7 +368,7 @@ class ClusterLink:
                 method.attribute if count == method.required else f"{method.attribute} with {forms[-1].parameters[-1]}"
             )
             raise FeatureLevelTooLow(f"{call} was not written: {why_level_too_low(needed, level)}")
-        raise Refused(f"the cluster can't run {method.attribute}, so nothing was written: {why_not[forms[-1]]}")
+        raise CallUnsupported(f"the cluster can't run {method.attribute}, so nothing was written: {why_not[forms[-1]]}")
 
     def _level_in_status(self, needed: int) -> int:
         """Read the feature level from the status. This is for nodes of releases before 0.3.0, whose app does not report
@@ -414,7 +421,9 @@ class ClusterLink:
         if of_leader[method]:
             with suppress(GeraftError):  # the failed read makes the leader's process look for one with a newer class
                 self._ask_leader(pack_call(self.seal(method), method, ()))
-            raise Refused(f"the leader can't run {method.attribute}, so nothing was written: {of_leader[method]}")
+            raise CallUnsupported(
+                f"the leader can't run {method.attribute}, so nothing was written: {of_leader[method]}"
+            )
         return method  # a new command: members that lack it wait at the entry for the newer class
 
     def _why_not(self, methods: Sequence[Method[..., Any]]) -> tuple[dict[Any, str], dict[Any, str]]:
@@ -447,7 +456,7 @@ class ClusterLink:
             raise self._wrong_app_error(error) from None
 
     def _wrong_app_error(self, error: Exception) -> Refused:
-        return Refused(f"the cluster holds no {self._kind._geraft_name}, so nothing was written: {error}")
+        return CallUnsupported(f"the cluster holds no {self._kind._geraft_name}, so nothing was written: {error}")
 
     def _ask_members(self, request: bytes, timeout_seconds: float = 1.0) -> Mapping[str, bytes | GeraftError]:
         ask = getattr(self._shared.cluster, "read_everywhere", None)

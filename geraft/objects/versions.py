@@ -45,7 +45,11 @@ def capabilities_of(cluster: Any) -> MemberCapabilities:
         return _known.setdefault(cluster, MemberCapabilities())
 
 
-class ParameterMissing(Refused):
+class CallUnsupported(Refused):
+    """The code on some members can't run the call, so it was not sent. The message is geraft's, not the app's."""
+
+
+class ParameterMissing(CallUnsupported):
     """Some members lack a parameter that the call passes. Nothing was written."""
 
 
@@ -106,7 +110,7 @@ class VersionSelector:
             if not lacks and (place or not why_not):
                 return method
         reasons = "; ".join(f"{id}: {reason}" for id, reason in {**why_not, **lacks}.items())
-        raise Refused(f"not every member can run {versions[0].attribute}, so nothing was written: {reasons}")
+        raise CallUnsupported(f"not every member can run {versions[0].attribute}, so nothing was written: {reasons}")
 
 
 def call_as(older: AnyMethod, newer: AnyMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
