@@ -185,6 +185,9 @@ class Refused(Rejected):
     raise a subclass.
     """
 
+    _is_unsupported_call = False
+    """Whether geraft has not sent the call, because the code on some members can't run it."""
+
 
 class WrongKind(Refused, TypeError):
     """The requested name belongs to another kind of structure (a queue instead of a dict, for example), or the

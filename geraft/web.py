@@ -38,7 +38,6 @@ from geraft.errors import (
     WrongCluster,
     WrongKind,
 )
-from geraft.objects.versions import CallUnsupported
 from geraft.plugins import complaints
 
 if TYPE_CHECKING:
@@ -135,7 +134,7 @@ def answer_to(error: BaseException) -> Answer | None:
     Examples of bugs are an argument of the wrong type, or a command that raised KeyError. Leave them to the framework,
     which logs a traceback and answers with status 500.
     """
-    if isinstance(error, CallUnsupported) and may_have_committed():
+    if getattr(error, "_is_unsupported_call", False) and may_have_committed():
         return Answer(409, {}, PARTLY_DONE)  # the error's own message states that nothing was written
     if isinstance(error, Refused):
         return None if isinstance(error, WrongKind | FeatureLevelTooLow) else Answer(409, {}, str(error))

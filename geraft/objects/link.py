@@ -41,10 +41,10 @@ from geraft.objects.command_future import CommandFuture
 from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise
 from geraft.objects.versions import (
     AGAIN_SECONDS,
-    CallUnsupported,
     VersionSelector,
     call_as,
     capabilities_of,
+    unsupported_call,
     why_level_too_low,
 )
 from geraft.threads.native import fork_lock, monotonic
@@ -368,7 +368,9 @@ class ClusterLink:
                 method.attribute if count == method.required else f"{method.attribute} with {forms[-1].parameters[-1]}"
             )
             raise FeatureLevelTooLow(f"{call} was not written: {why_level_too_low(needed, level)}")
-        raise CallUnsupported(f"the cluster can't run {method.attribute}, so nothing was written: {why_not[forms[-1]]}")
+        raise unsupported_call(
+            f"the cluster can't run {method.attribute}, so nothing was written: {why_not[forms[-1]]}"
+        )
 
     def _level_in_status(self, needed: int) -> int:
         """Read the feature level from the status. This is for nodes of releases before 0.3.0, whose app does not report
@@ -421,7 +423,7 @@ class ClusterLink:
         if of_leader[method]:
             with suppress(GeraftError):  # the failed read makes the leader's process look for one with a newer class
                 self._ask_leader(pack_call(self.seal(method), method, ()))
-            raise CallUnsupported(
+            raise unsupported_call(
                 f"the leader can't run {method.attribute}, so nothing was written: {of_leader[method]}"
             )
         return method  # a new command: members that lack it wait at the entry for the newer class
@@ -456,7 +458,7 @@ class ClusterLink:
             raise self._wrong_app_error(error) from None
 
     def _wrong_app_error(self, error: Exception) -> Refused:
-        return CallUnsupported(f"the cluster holds no {self._kind._geraft_name}, so nothing was written: {error}")
+        return unsupported_call(f"the cluster holds no {self._kind._geraft_name}, so nothing was written: {error}")
 
     def _ask_members(self, request: bytes, timeout_seconds: float = 1.0) -> Mapping[str, bytes | GeraftError]:
         ask = getattr(self._shared.cluster, "read_everywhere", None)

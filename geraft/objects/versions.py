@@ -45,12 +45,17 @@ def capabilities_of(cluster: Any) -> MemberCapabilities:
         return _known.setdefault(cluster, MemberCapabilities())
 
 
-class CallUnsupported(Refused):
-    """The code on some members can't run the call, so it was not sent. The message is geraft's, not the app's."""
+def unsupported_call(message: str) -> Refused:
+    """Return the error for a call that the code on some members can't run. Callers expect a plain Refused."""
+    error = Refused(message)
+    error._is_unsupported_call = True
+    return error
 
 
-class ParameterMissing(CallUnsupported):
+class ParameterMissing(Refused):
     """Some members lack a parameter that the call passes. Nothing was written."""
+
+    _is_unsupported_call = True
 
 
 def why_level_too_low(needed: int, level: int) -> str:
@@ -110,7 +115,7 @@ class VersionSelector:
             if not lacks and (place or not why_not):
                 return method
         reasons = "; ".join(f"{id}: {reason}" for id, reason in {**why_not, **lacks}.items())
-        raise CallUnsupported(f"not every member can run {versions[0].attribute}, so nothing was written: {reasons}")
+        raise unsupported_call(f"not every member can run {versions[0].attribute}, so nothing was written: {reasons}")
 
 
 def call_as(older: AnyMethod, newer: AnyMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
