@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from geraft.backups.settings import KEEP_DAYS_MAX, ContinuousBackup
+from geraft.common.this_process import seconds_until_lasting
 from geraft.errors import ConfigError
 from geraft.files import new_file, open_file, write_all
 from geraft.settings.reader import site_variables
@@ -26,10 +27,20 @@ class UnconfirmedBackup(ContinuousBackup):
 
 
 def record_backup(directory: str, backup: ContinuousBackup) -> None:
-    """Store the path of the key file and the retention in the data directory, unless they are stored already."""
+    """Store the path of the key file and the retention in the data directory, unless they are stored already.
+
+    A command or a script may lack variables of the site. It neither drops the key nor shortens the retention.
+    """
+    recorded = None
     with suppress(ConfigError):
-        if _read(directory, backup) == backup:
-            return
+        recorded = _read(directory, backup)
+    if seconds_until_lasting() > 0:
+        if recorded is not None:
+            backup = _merge(backup, recorded)
+        elif not backup.key_file:
+            return  # a record without a key would permit plain files in an encrypted backup
+    if recorded == backup:
+        return
     path = os.path.abspath(os.path.join(directory, RECORD_NAME))
     content = json.dumps({"key_file": backup.key_file, "keep_days": backup.keep_days}).encode()
     with suppress(OSError):  # a full disk must not stop the site
@@ -47,6 +58,10 @@ def with_recorded_settings(directory: str, backup: ContinuousBackup) -> Continuo
     if recorded is None:
         keep_days = backup.keep_days if "BACKUP_KEEP_DAYS" in site_variables() else KEEP_DAYS_MAX
         return UnconfirmedBackup(backup.url, backup.key_file, keep_days, backup.segment_seconds)
+    return _merge(backup, recorded)
+
+
+def _merge(backup: ContinuousBackup, recorded: ContinuousBackup) -> ContinuousBackup:
     keep_days = max(backup.keep_days, recorded.keep_days)
     return replace(backup, key_file=backup.key_file or recorded.key_file, keep_days=keep_days)
 

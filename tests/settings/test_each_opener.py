@@ -17,6 +17,7 @@ from geraft.errors import ConfigError
 from geraft.frameworks.site_store import open_store
 from geraft.security.secret import SecretTls, new_secret
 from geraft.settings import misspelt
+from geraft.settings.backup_record import UnconfirmedBackup, record_backup, with_recorded_settings
 from geraft.sites import SETTING_NAMES, SiteSettings
 from geraft.structures import Structures
 
@@ -151,8 +152,19 @@ def test_backup_keeps_the_key_and_the_retention_in_the_code_of_the_site(
         site = SiteSettings(str(tmp_path / "n1"), backup_url="/saved", backup_key_file=key_file, backup_keep_days=days)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("geraft.sites.Site.open", lambda *_: None)
+            patch.setattr("sys.argv", ["manage.py", "runserver"])
             open_store(site, Structures, (), bool)
         assert arguments_of(opener, **BACKUP)["backup"] == ContinuousBackup("/saved", key_file, days)
+
+
+def test_command_without_the_key_does_not_weaken_the_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["manage.py", "clearsessions"])
+    directory, plain, encrypted = str(tmp_path), ContinuousBackup("/saved"), ContinuousBackup("/saved", "/key", 90)
+    record_backup(directory, plain)
+    assert isinstance(with_recorded_settings(directory, plain), UnconfirmedBackup)
+    record_backup(directory, encrypted)
+    record_backup(directory, plain)
+    assert with_recorded_settings(directory, plain) == encrypted
 
 
 @pytest.mark.parametrize("opener", [*URLS, open_command])
