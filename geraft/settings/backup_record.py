@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from geraft.backups.settings import KEEP_DAYS_MAX, ContinuousBackup
-from geraft.common.this_process import seconds_until_lasting
+from geraft.common import this_process
 from geraft.errors import ConfigError
 from geraft.files import new_file, open_file, write_all
 from geraft.settings.reader import site_variables
@@ -34,7 +34,7 @@ def record_backup(directory: str, backup: ContinuousBackup) -> None:
     recorded = None
     with suppress(ConfigError):
         recorded = _read(directory, backup)
-    if seconds_until_lasting() > 0:
+    if this_process.seconds_until_lasting() > 0:
         if recorded is not None:
             backup = _merge(backup, recorded)
         elif not backup.key_file:
