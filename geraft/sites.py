@@ -208,7 +208,8 @@ class Site:
         open: Callable[..., Any] = opening.open  # its overloads need to know the class of the app
         id = self.node_id()
         places = sorted((self.members or {}).items()), self.join, self.listen, self.advertise
-        settings = fingerprint(places, self.insecure, self.config or Config(), self.role == "spawn", self.backup)
+        backup = self.backup and vars(self.backup)  # a URL has a subclass
+        settings = fingerprint(places, self.insecure, self.config or Config(), self.role == "spawn", backup)
         return open(
             self.directory,
             self.app,

@@ -21,7 +21,7 @@ RECORD_NAME = "backup-settings"
 
 
 class UnconfirmedBackup(ContinuousBackup):
-    """The backup of the variables in a directory without a record. It adds no plain files to an encrypted backup."""
+    """The backup of a process without the site's code. It adds no plain files to an encrypted backup."""
 
     _may_lack_key = True
 
@@ -34,11 +34,8 @@ def record_backup(directory: str, backup: ContinuousBackup) -> None:
     recorded = None
     with suppress(ConfigError):
         recorded = _read(directory, backup)
-    if this_process.seconds_until_lasting() > 0:
-        if recorded is not None:
-            backup = _merge(backup, recorded)
-        elif not backup.key_file:
-            return  # a record without a key would permit plain files in an encrypted backup
+    if recorded is not None and this_process.seconds_until_lasting() > 0:
+        backup = _merge(backup, recorded)
     if recorded == backup:
         return
     path = os.path.abspath(os.path.join(directory, RECORD_NAME))
@@ -52,13 +49,11 @@ def record_backup(directory: str, backup: ContinuousBackup) -> None:
 def with_recorded_settings(directory: str, backup: ContinuousBackup) -> ContinuousBackup:
     """Return the backup with the site's key file if it has none, and with the longer retention. Raises ConfigError.
 
-    Without a record the site's retention is unknown, so only an explicit variable lets the backup delete files.
+    The record may be missing or outdated, so only an explicit variable lets the backup delete files.
     """
-    recorded = _read(directory, backup)
-    if recorded is None:
-        keep_days = backup.keep_days if "BACKUP_KEEP_DAYS" in site_variables() else KEEP_DAYS_MAX
-        return UnconfirmedBackup(backup.url, backup.key_file, keep_days, backup.segment_seconds)
-    return _merge(backup, recorded)
+    backup = _merge(backup, _read(directory, backup) or backup)
+    keep_days = backup.keep_days if "BACKUP_KEEP_DAYS" in site_variables() else KEEP_DAYS_MAX
+    return UnconfirmedBackup(backup.url, backup.key_file, keep_days, backup.segment_seconds)
 
 
 def _merge(backup: ContinuousBackup, recorded: ContinuousBackup) -> ContinuousBackup:

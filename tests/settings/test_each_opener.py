@@ -154,7 +154,7 @@ def test_backup_keeps_the_key_and_the_retention_in_the_code_of_the_site(
             patch.setattr("geraft.sites.Site.open", lambda *_: None)
             patch.setattr("sys.argv", ["manage.py", "runserver"])
             open_store(site, Structures, (), bool)
-        assert arguments_of(opener, **BACKUP)["backup"] == ContinuousBackup("/saved", key_file, days)
+        assert arguments_of(opener, **BACKUP)["backup"] == UnconfirmedBackup("/saved", key_file, days)
 
 
 def test_command_without_the_key_does_not_weaken_the_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,7 +164,15 @@ def test_command_without_the_key_does_not_weaken_the_record(tmp_path: Path, monk
     assert isinstance(with_recorded_settings(directory, plain), UnconfirmedBackup)
     record_backup(directory, encrypted)
     record_backup(directory, plain)
-    assert with_recorded_settings(directory, plain) == encrypted
+    monkeypatch.setenv("GERAFT_BACKUP_KEEP_DAYS", "7")
+    assert with_recorded_settings(directory, plain) == UnconfirmedBackup("/saved", "/key", 90)
+
+
+def test_record_permits_neither_deletions_nor_plain_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The site may get a key or a longer retention after a worker has read the record."""
+    monkeypatch.setattr("sys.argv", ["manage.py", "runserver"])
+    record_backup(str(tmp_path), plain := ContinuousBackup("/saved"))
+    assert with_recorded_settings(str(tmp_path), plain) == UnconfirmedBackup("/saved", "", KEEP_DAYS_MAX)
 
 
 @pytest.mark.parametrize("opener", [*URLS, open_command])
