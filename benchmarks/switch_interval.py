@@ -20,7 +20,7 @@ from nodes import open_node
 from run_limits import parse_and_supervise
 
 from geraft.testing.cluster import free_addresses
-from geraft.threads.switch_interval import DEFAULT_SECONDS, SHORT_SECONDS
+from geraft.threads.thread_switches import DEFAULT_SECONDS, SHORT_SECONDS
 
 
 def compute() -> int:

@@ -51,7 +51,7 @@ from geraft.db.write_lease import UNCONFIRMED, UNDURABLE, WriteLease
 from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
 from geraft.pages.deltas import PAGE_BYTES
-from geraft.pages.files import version
+from geraft.pages.files import fast_reads
 from geraft.threads.native import existing_hub, fork_generation, monotonic
 from geraft.threads.signal_handlers import interrupt_in
 from geraft.threads.yield_timer import YieldTimer
@@ -274,6 +274,8 @@ class Connection(SqliteConnection):
             raise translated from error
         finally:
             self._is_running = False
+            if self._file.is_scanning:
+                self._file.end_scan()
 
     def _report_failure(self) -> None:
         if self._must_report_failure:
@@ -595,7 +597,7 @@ def _is_called_by_sql() -> bool:
     while frame.f_back is not None and frame.f_code is not Connection._guard.__code__:
         if frame.f_globals is vars(callbacks):
             return True
-        if frame.f_globals is vars(vfs) or frame.f_globals is vars(version):  # SQLite calls the latter's fast read
+        if frame.f_globals is vars(vfs) or frame.f_globals is vars(fast_reads):
             break
         frame = frame.f_back
     return False

@@ -15,13 +15,13 @@ class LeasedVersion:
     The lease names the last entry that may change a database. If the process has learnt the version as of that entry,
     there is no newer one.
 
-    lease_path: the path of the node's lease file.
-    ask: a function that learns the newest version by a lease read.
+    lease_file: the reader of the lease, or of the record that a sole voter shows in its place.
+    ask: a function that learns the newest version by asking the node.
     see: a function that records a version which was found in the page store.
     """
 
-    def __init__(self, lease_path: str, ask: Callable[[], object], see: Callable[[Head], None]) -> None:
-        self._lease_file = LeaseFileReader(lease_path)
+    def __init__(self, lease_file: LeaseFileReader, ask: Callable[[], object], see: Callable[[Head], None]) -> None:
+        self._lease_file = lease_file
         self._ask = ask
         self._see = see
         self._known = 0, -1

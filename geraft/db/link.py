@@ -51,6 +51,7 @@ from geraft.names import printable
 from geraft.node.lease_path import lease_path_of
 from geraft.node.opened_node import OpenedNode
 from geraft.node.raft_node import RaftNode
+from geraft.node.sole_voter_reader import SoleVoterReader
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.versions import why_level_too_low
 from geraft.pages.commands import (
@@ -72,9 +73,11 @@ from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.files.names import databases_path
 from geraft.pages.state import Head
 from geraft.pb import geraft_pb2 as pb
+from geraft.storage.lease_file import LeaseFileReader
 from geraft.structures.store import Structures
 from geraft.threads.native import fork_generation, fork_lock, monotonic
 from geraft.threads.signal_handlers import raise_interrupt
+from geraft.threads.thread_switches import switch_interval
 from geraft.threads.waiters import Waiter
 from geraft.watches.notifications import wait_for
 
@@ -132,15 +135,15 @@ class DatabaseLink:
         self.fences: list[Callable[[], None]] = []
         """Functions that are called before each commit of this process, and prevent it by raising an error."""
         self._slot = node._slot()
+        if isinstance(node, OpenedNode) and not node._has_ended():
+            switch_interval.add_user(node)  # until its stop()
         self._session = WriteSession(self._attempt, self._may_retry)
         self._structures = Structures.over(node)
         self._seen = 0, 0, 0
         """Generation, version and entry index of the newest version that this process has learnt of."""
-        self._leased_version = LeasedVersion(
-            lease_path_of(node),
-            partial(self._ask_for_version, consistency="lease"),
-            lambda head: self._see(self._seen[0], head.version, head.entry_index),
-        )
+        ask_under_lease = partial(self._ask_for_version, consistency="lease")
+        self._leased_version = LeasedVersion(LeaseFileReader(lease_path_of(node)), ask_under_lease, self._see_stored)
+        self._sole_voter_version = LeasedVersion(SoleVoterReader(node), self._ask_for_version, self._see_stored)
         self._feature_level = 0
         self._pages_per_command = PAGES_PER_COMMAND
         self._description = f"{os.uname().nodename[:80]}:{os.getpid()}".encode(errors="replace")[:DESCRIPTION_BYTES_MAX]
@@ -187,7 +190,7 @@ class DatabaseLink:
     def ask_for_version(self, consistency: ReadConsistency, file: DatabaseFile | None = None) -> None:
         """Learn the newest version from the cluster, if a read of this consistency has to.
 
-        file: the file of the reader. Without it, a lease read asks like a linearizable one.
+        file: the file of the reader. Without it, this method always sends a linearizable read.
         """
         if consistency == "stale":
             return
@@ -196,7 +199,10 @@ class DatabaseLink:
             return
         asked = present_request().asked if consistency == "request" else set()
         if self not in asked:
-            self._ask_for_version()
+            if file is None:
+                self._ask_for_version()
+            else:
+                self._sole_voter_version.learn(file)
             asked.add(self)
 
     def _ask_for_version(self, **options: Any) -> None:
@@ -228,6 +234,9 @@ class DatabaseLink:
     def _see(self, generation: int, version: int, entry_index: int) -> None:
         if (seen := (generation, version, entry_index)) > self._seen:
             self._seen = seen
+
+    def _see_stored(self, head: Head) -> None:
+        self._see(self._seen[0], head.version, head.entry_index)
 
     def begin_reading(
         self,

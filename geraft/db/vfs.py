@@ -30,11 +30,13 @@ from geraft.db.errors import Full
 from geraft.db.overlay import Overlay
 from geraft.db.spill import SpilledBytes, WrittenPages
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_new
+from geraft.pages.files.fast_reads import make_fast_read
 from geraft.pages.files.names import store_prefix
 from geraft.pages.files.newest import newest_version
-from geraft.pages.files.version import Version
+from geraft.pages.files.version import Read, Version
 from geraft.pages.state import Head
 from geraft.threads.forked_greenlets import call_in_this_process
+from geraft.threads.thread_switches import switch_interval
 from geraft.threads.waiters import Waiter
 
 VFS_NAME = "geraft"
@@ -108,6 +110,10 @@ class DatabaseFile(_VirtualFile):
         self._lineage = b""
         self._stored: Version | None = None
         """The version of the page store that is being read."""
+        self._read_stored: Read | None = None
+        """Reads that version for a transaction that has other pages too. None until it is needed."""
+        self.is_scanning = False
+        """Whether the switch interval is that of a scan, until `end_scan`."""
         self.head: Head | None = None
         """The version that is being read; None between transactions."""
         self.page_count = 0
@@ -136,6 +142,8 @@ class DatabaseFile(_VirtualFile):
         A rollback syncs the file too, also one that restores nothing. It always measures the journal first, while a
         commit does not use the journal between its pages and its sync.
         """
+        self._is_waiting = False
+        """Whether SQLite waits for a lock or a commit. That may take long, so no scan begins meanwhile."""
         self.is_opened = False
         _files[self.path] = self
 
@@ -162,7 +170,7 @@ class DatabaseFile(_VirtualFile):
         self._stored = newest.version
         self.head, self.page_count = head, head.page_count
         if self.overlay is None and self.written is None:
-            self.xRead = newest.version.make_fast_read(self.xRead)  # type: ignore[method-assign,assignment]
+            self.xRead = make_fast_read(newest.version, self.xRead, self._begin_scan)  # type: ignore[method-assign,assignment]
         return True
 
     def begin_writing(self) -> None:
@@ -178,7 +186,19 @@ class DatabaseFile(_VirtualFile):
         """Stop reading the present version, so that the space of its deleted files becomes free. The transaction's
         written pages are kept."""
         self._end_fast_reads()
-        self.head = self._stored = None
+        self.head = self._stored = self._read_stored = None
+        if self.is_scanning:
+            self.end_scan()
+
+    def _begin_scan(self) -> None:
+        if not self.is_scanning:
+            self.is_scanning = True
+            switch_interval.add_scan(self.path)
+
+    def end_scan(self) -> None:
+        """Restore the switch interval, because SQLite reads no further pages for now."""
+        switch_interval.discard_scan(self.path)
+        self.is_scanning = False
 
     def end(self) -> None:
         """End the transaction."""
@@ -220,8 +240,7 @@ class DatabaseFile(_VirtualFile):
 
     def _committed_page(self, number: int) -> bytes:
         """Return a page of the version that is being read."""
-        stored = self._stored
-        if self.head is None or stored is None:
+        if self.head is None:
             raise apsw.IOError("the transaction has ended")
         if number > self.head.page_count:
             return EMPTY_PAGE
@@ -230,10 +249,20 @@ class DatabaseFile(_VirtualFile):
             _, pages = self._cache = self.head.token, {}
         page = pages.get(number)
         if page is None:
-            page = stored.page(number) if self.overlay is None else self.overlay.page(number, stored.page)
+            page = self._stored_page(number) if self.overlay is None else self.overlay.page(number, self._stored_page)
             if len(pages) < CACHED_PAGES_MAX:
                 pages[number] = page
         return page
+
+    def _stored_page(self, number: int) -> bytes:
+        stored = self._stored
+        if stored is None:
+            raise apsw.IOError("the transaction has ended")
+        if number == 1 or self._is_waiting:
+            return stored.page(number)
+        if self._read_stored is None:
+            self._read_stored = make_fast_read(stored, lambda size, at: stored.page(at // size + 1), self._begin_scan)
+        return self._read_stored(PAGE_BYTES, (number - 1) * PAGE_BYTES)
 
     def keep_as_committed(self, token: bytes) -> None:
         """Note that the written pages are now those of the version with this token."""
@@ -251,12 +280,17 @@ class DatabaseFile(_VirtualFile):
         if owner is None or self.error is not None:  # SQLite ignores some errors, and would wait a second time
             raise apsw.IOError("the statement has failed")
         try:
+            self._is_waiting = True
+            if self.is_scanning:
+                self.end_scan()
             wait_within_sqlite(call, owner)
         except apsw.BusyError:
             raise
         except BaseException as error:
             self.error = error
             raise
+        finally:
+            self._is_waiting = False
 
     # For SQLite
 

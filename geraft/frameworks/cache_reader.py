@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 
 from geraft.frameworks.kept_values import Found, KeptValues
 from geraft.node.lease_path import lease_path_of
+from geraft.node.sole_voter_reader import SoleVoterReader
 from geraft.objects.calls import CLUSTER_LEVEL, pack_method_check, read_answer
 from geraft.storage.lease_file import LeaseFileReader
 from geraft.structures import Structures
@@ -37,9 +38,10 @@ class CacheReader:
         self._has_level = False
         self._ask_level_at_seconds = -math.inf
         self._kept: KeptValues | None = None
-        if link is not None and link.reads_under_lease and (path := lease_path_of(link._shared.cluster)):
-            lease_file = link.kept.setdefault("lease file", LeaseFileReader(path))
-            by_name = link.kept.setdefault("values of caches", WeakValueDictionary())  # freed with their last reader
+        if link is not None and not link.reads_stale and (path := lease_path_of(node := link._shared.cluster)):
+            reader = LeaseFileReader(path) if link.reads_under_lease else SoleVoterReader(node)
+            # The values are freed with their last reader.
+            lease_file, by_name = link.kept.setdefault(type(reader).__name__, (reader, WeakValueDictionary()))
             self._kept = by_name.setdefault(name, KeptValues(lease_file))
 
     def read_kept(self, keys: Sequence[Any]) -> Found | None:

@@ -8,6 +8,7 @@ attached_routes  the routes to a node in the parent process, and in the process 
 opened_node      OpenedNode, returned by geraft.open: one process runs the node, the others are attached to it
 directory_client clients that call only the cluster of a node's store
 lease_path       finds the lease file of a node
+sole_voter_reader  reads the commit index that a sole voter shows
 own_id           the id of a node, from its directory or from the addresses of the machine
 store_binding    decides whether a server belongs to that cluster
 takeover         how another process continues the node when its owner dies

@@ -41,7 +41,7 @@ from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_bac
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import monotonic, native_ident
 from geraft.threads.stalls import WatchedHub, stall_detector
-from geraft.threads.switch_interval import switch_interval
+from geraft.threads.thread_switches import switch_interval
 from geraft.threads.uwsgi import check_threads_enabled
 from geraft.transport.clients.seeds import SeedClient
 from geraft.transport.protocol.address_file import KnownPlaces, known_places, load_addresses, save_addresses
@@ -147,7 +147,7 @@ class NodeRuntime:
         check_threads_enabled()
         hub = life.hub = self.hub = shared.hub if shared is not None else acquire_hub()
         life.release = partial(self._release, hub)
-        switch_interval.add_node(self)
+        switch_interval.add_user(self)
         store_threads = NATIVE_THREADS if parts.storage.native else self._threads
         writer = parts.log_writer
         writer.start(store_threads)
@@ -201,7 +201,7 @@ class NodeRuntime:
 
     def _release(self, hub: HubThread, timeout_seconds: float) -> None:
         """Release the node's claim on the short switch interval, and the hub unless it belongs to a host."""
-        switch_interval.discard_node(self)
+        switch_interval.discard_user(self)
         if self._shared is None:
             release_hub(hub, timeout_seconds)
 
@@ -305,6 +305,7 @@ class NodeRuntime:
             why_no_leader=report.why_no_leader,
             readiness_changed=transport.health.set_not_ready_reason,
             why_refused=report.why_refused,
+            is_hosted=bool(spec.group),
         )
         parts.readiness.is_meant_to_vote = not spec.learner
         transport.health.probe = lambda: parts.readiness.not_ready_reason

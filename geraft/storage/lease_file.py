@@ -14,6 +14,9 @@ its acknowledgement after it has written the record, and a reader copies the rec
 
 The checksum also covers the token and the identity of the clock. So a record is void with the header of another run,
 and in a process whose clock has another origin.
+
+The only voter of a cluster shows a second record, which must not outlive its process. So the node also sends a
+lifeline: a socket that becomes readable when the node stops or its process ends. Release 0.6.0 ignores both.
 """
 
 from __future__ import annotations
@@ -23,12 +26,13 @@ import contextlib
 import mmap
 import os
 import weakref
+from select import POLLIN
 from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
 from geraft.common.platform import clock_identity, monotonic, short_path
-from geraft.files import close_now, open_file
+from geraft.files import close_now, open_file, unpatched
 from geraft.threads.signal_handlers import raise_interrupt
 
 FORMAT = 2
@@ -45,12 +49,16 @@ COUNTER = Struct("<Q")
 COUNTER_AT = 64
 """Position of the number of reads that processes have made under the lease. They add to it without a lock, so it may
 miss some reads."""
+SOLE_VOTER_AT = 80
+"""Position of the record of a sole voter."""
 MEMORY_BYTES = 128
 DESCRIPTOR = Struct("i")
 SOCKET_SUFFIX = ".sock"
 """Added to the path of the lease file to name its socket."""
 REOPEN_SECONDS = 0.1
 """Interval at which a reader without a valid lease checks whether it must request the memory again."""
+
+_new_poll = unpatched("select", "poll")
 
 
 class LeaseRecord(NamedTuple):
@@ -76,30 +84,42 @@ class LeaseMemory:
 
     descriptor: the shared memory. The caller closes it.
     token: the random bytes that identify the memory.
+    lifeline: a reader's copy of the node's lifeline, which this object closes; None if the node has sent none.
 
     Raises OSError.
     """
 
-    def __init__(self, descriptor: int, token: bytes) -> None:
+    def __init__(self, descriptor: int, token: bytes, lifeline: int | None = None) -> None:
+        self._lifeline = lifeline
+        if lifeline is not None:
+            weakref.finalize(self, close_now, lifeline).atexit = False
         clock = clock_identity()
         if not clock:
             raise OSError("this system has no id of its boot")
         self._seed = crc32(token + clock)
         self._mapping = mmap.mmap(descriptor, MEMORY_BYTES)
 
-    def write(self, record: LeaseRecord | None) -> None:
+    def write(self, record: LeaseRecord | None, at: int = 0) -> None:
         """Replace the record; None stands for no lease. Only one thread of the node may call this."""
         fields = FIELDS.pack(*record or (0.0, 0, 0, 0, 0))
-        self._mapping[:RECORD_BYTES] = fields + CHECKSUM.pack(crc32(fields, self._seed))
+        self._mapping[at : at + RECORD_BYTES] = fields + CHECKSUM.pack(crc32(fields, self._seed))
 
-    def read(self) -> LeaseRecord | None:
+    def read(self, at: int = 0) -> LeaseRecord | None:
         """Return the record if it is whole, and if its lease has not expired."""
-        data = self._mapping[:RECORD_BYTES]
+        data = self._mapping[at : at + RECORD_BYTES]
         fields = data[: FIELDS.size]
         if data[FIELDS.size :] != CHECKSUM.pack(crc32(fields, self._seed)):
             return None
         record = LeaseRecord._make(FIELDS.unpack(fields))
         return record if monotonic() < record.until_seconds else None
+
+    def has_living_sole_voter(self) -> bool:
+        """Return whether the node has shown the record of a sole voter, and has not ended. Raises OSError."""
+        if self._lifeline is None or not FIELDS.unpack_from(self._mapping, SOLE_VOTER_AT)[0]:
+            return False
+        poll = _new_poll()
+        poll.register(self._lifeline, POLLIN)
+        return not poll.poll(0)
 
     @property
     def read_count(self) -> int:
@@ -134,14 +154,14 @@ class MemoryRequest:
         """Return the memory; None if it has not arrived, or if another thread or a forked process has taken it."""
         flags = getattr(_socket, "MSG_CMSG_CLOEXEC", 0)
         try:
-            _, attached, _, _ = self._socket.recvmsg(1, _socket.CMSG_LEN(DESCRIPTOR.size), flags)
+            _, attached, _, _ = self._socket.recvmsg(1, _socket.CMSG_LEN(2 * DESCRIPTOR.size), flags)
         except (BlockingIOError, ConnectionError):
             return None
         if not attached:
             return None
-        (descriptor,) = DESCRIPTOR.unpack(attached[0][2])
+        descriptor, *lifeline = memoryview(attached[0][2]).cast("i")
         try:
-            return LeaseMemory(descriptor, self._token)
+            return LeaseMemory(descriptor, self._token, *lifeline)
         finally:
             close_now(descriptor)
 
@@ -166,13 +186,13 @@ class LeaseFile:
         self.memory: LeaseMemory | None = None
         self._request: MemoryRequest | None = MemoryRequest(path + SOCKET_SUFFIX, token)
 
-    def read(self) -> LeaseRecord | None:
-        """Return the record if its lease is valid now. Raises OSError."""
+    def read(self, at: int = 0) -> LeaseRecord | None:
+        """Return the record at this position if it is valid now. Raises OSError."""
         if (request := self._request) is not None and (received := request.receive()) is not None:
             self.memory, self._request = received, None
-        if self.memory is None or not self._has_header():
+        if self.memory is None or (at == SOLE_VOTER_AT and not self.memory.has_living_sole_voter()):
             return None
-        record = self.memory.read()
+        record = self.memory.read(at) if self._has_header() else None
         return record if record is not None and self._is_at_path() else None
 
     def is_usable(self) -> bool:
@@ -202,9 +222,16 @@ class LeaseFileReader:
 
         Never waits for the node, so the first call for each run of the node only requests the memory.
         """
+        return self._read(0)
+
+    def read_sole_voter(self) -> LeaseRecord | None:
+        """Like `read`, for the record that the node shows while it is the only voter."""
+        return self._read(SOLE_VOTER_AT)
+
+    def _read(self, at: int) -> LeaseRecord | None:
         try:
             file = self._file
-            record = file.read() if file is not None else None
+            record = file.read(at) if file is not None else None
             if record is None and self._path and monotonic() >= self._reopen_at_seconds:
                 self._reopen_at_seconds = monotonic() + REOPEN_SECONDS
                 if file is None or not file.is_usable():

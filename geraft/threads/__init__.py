@@ -18,7 +18,8 @@ forked_greenlets.py keeps geraft's greenlets from continuing in a forked child
 worker.py           a thread with a queue: the base of most parts of a node
 pool.py             a thread pool that many nodes share
 yield_timer.py      yielding to other greenlets during long work
-switch_interval.py  a short switch interval of the interpreter while a node runs
+greenlet_turns.py   lets other greenlets run beside a loop of calls that need not wait
+thread_switches.py  a short switch interval of the interpreter for nodes and queries
 stalls.py           detects hubs and processes that make no progress
 stacks.py           reads the stack of another thread
 signal_handlers.py  recognises interrupts, the exceptions of signal handlers, and has the rules for them

@@ -64,6 +64,7 @@ def holds_version(connection: Connection) -> bool:
     "sql",
     ["SELECT 1", "PRAGMA table_info(added)", "DROP TABLE IF EXISTS added", "WITH a AS (SELECT 1) SELECT * FROM b"],
 )
+@pytest.mark.usefixtures("asking_reads")
 def test_failed_question_fails_the_statement_and_is_repeated_only_by_the_next(connect: Connect, sql: str) -> None:
     connection = connect(consistency="request")
     rows(connection)

@@ -307,6 +307,7 @@ def test_exception_at_the_last_entry_of_each_function(store: Structures, other: 
         ("closed", "geraft.db.vfs:DatabaseFile.xClose", "call"),
     ],
 )
+@pytest.mark.usefixtures("asking_reads")
 def test_exception_in_the_query_in_a_look_at_the_file_and_in_close(
     store: Structures, other: Any, name: str, function: str, event: str
 ) -> None:

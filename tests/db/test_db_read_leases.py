@@ -415,6 +415,7 @@ def test_rule_33_new_process_that_keeps_the_lease_causes_a_stale_read(
     worker = Worker(stack, single, "n1")
     with killed(single, worker):
         monkeypatch.setattr(lease_publisher, "clear_lease_file", lambda path: None)
+        monkeypatch.setattr(lease_server, "write_lease_file", lambda path, token: None)
     assert read_after_commit(single, worker) == OLD
 
 

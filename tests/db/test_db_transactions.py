@@ -186,6 +186,7 @@ def test_refused_commit_leaves_no_page_and_no_schema_behind(store: Any, connect:
 
 
 @pytest.mark.parametrize("is_block", [False, True])
+@pytest.mark.usefixtures("asking_reads")
 def test_task_that_outlives_its_request_asks_for_each_read(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, is_block: bool
 ) -> None:
@@ -401,6 +402,7 @@ def test_closing_a_connection_during_its_statement_does_not_drop_the_commit(conn
 @pytest.mark.parametrize(
     ("consistency", "outside", "within"), [("linearizable", 2, 2), ("request", 2, 1), ("stale", 0, 0)]
 )
+@pytest.mark.usefixtures("asking_reads")
 def test_consistency_decides_how_often_reads_ask(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, consistency: str, outside: int, within: int
 ) -> None:

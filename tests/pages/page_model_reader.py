@@ -18,6 +18,7 @@ from pathlib import Path
 from random import Random
 
 from geraft.errors import StorageCorrupt
+from geraft.pages.files.fast_reads import make_fast_read
 from geraft.pages.files.names import data_path, store_prefix
 from geraft.pages.files.newest import NewestVersion, newest_version
 from geraft.pages.files.open_files import PagesDamaged
@@ -85,7 +86,7 @@ class Reader:
         expected: Digests = pickle.loads((self._digests / version.head.token.hex()).read_bytes())
         is_deleted = not all(os.path.exists(data_path(version.files.prefix, file)) for file in version.root.sizes)
         assert [number for number, _ in version.pages.pages()] == sorted(expected), version.head
-        read = version.make_fast_read(lambda amount, offset: version.page(offset // amount + 1))
+        read = make_fast_read(version, lambda amount, offset: version.page(offset // amount + 1), lambda: None)
         wrong = [number for number in expected if digest(read(4096, (number - 1) * 4096)) != expected[number]]
         assert wrong == [], version.head
         absent = self._random.choice([0, *expected]) + 1

@@ -188,7 +188,7 @@ MUTATIONS = (
     # Rule 27
     Mutation(
         "a query ignores the checksum of a page",
-        "files/version.py",
+        "files/fast_reads.py",
         "if crc32(page, (offset >> 12) + 1) == checksum:",
         "if True:",
         ("test_rule_27_fast_read_verifies_its_page_each_time",),

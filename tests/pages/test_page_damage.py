@@ -207,7 +207,7 @@ def test_only_a_read_error_that_proves_a_loss_marks_the_file(code: int, is_damag
         version.page(1)
         with (
             failing("pread", code, lambda *_: True),
-            patch("geraft.pages.files.version.pread", os.pread),
+            patch("geraft.pages.files.fast_reads.pread", os.pread),
             pytest.raises(PagesDamaged if is_damage else StorageFailed, match=os.strerror(code)),
         ):
             version.page(1)

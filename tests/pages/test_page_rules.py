@@ -7,6 +7,7 @@ import os
 import shutil
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
@@ -45,6 +46,7 @@ from geraft.pages.commands import (
 )
 from geraft.pages.deltas import encode_difference, encode_whole
 from geraft.pages.extension import DatabasesExtension
+from geraft.pages.files.fast_reads import make_fast_read
 from geraft.pages.files.names import root_path
 from geraft.pages.files.newest import newest_version
 from geraft.pages.files.open_files import PagesDamaged
@@ -289,10 +291,22 @@ def test_rule_27_damaged_page_is_not_read_and_its_file_is_marked() -> None:
 def test_rule_27_fast_read_verifies_its_page_each_time() -> None:
     with single_app() as node:
         node.commit_pages({1: page("a"), 2: page("b")})
-        read = read_version(node.directory).make_fast_read(lambda amount, offset: b"passed on")
+        read = make_fast_read(read_version(node.directory), lambda amount, offset: b"passed on", lambda: None)
         assert [read(4096, offset) for offset in (0, 4096, 8192)] == [b"passed on", page("b"), b"passed on"]
         damage_page(node.directory, 2)
         assert read(4096, 4096) == b"passed on"
+
+
+@pytest.mark.parametrize("order", [sorted, reversed])
+def test_rule_27_scan_reads_runs_and_verifies_each_page(order: Any) -> None:
+    pages = {number: number.to_bytes(4) * 1024 for number in range(1, 201)}
+    with single_app() as node, patch("geraft.pages.files.fast_reads.pread", wraps=os.pread) as pread:
+        node.commit_pages(pages)
+        damage_page(node.directory, 100)
+        read = make_fast_read(read_version(node.directory), lambda amount, offset: b"passed on", lambda: None)
+        found = {number: read(4096, 4096 * (number - 1)) for number in order(pages)}
+        assert found == pages | {1: b"passed on", 100: b"passed on"}
+        assert pread.call_count < 30
 
 
 def test_rule_27_difference_is_not_applied_to_a_damaged_page_and_a_restart_repairs_it() -> None:

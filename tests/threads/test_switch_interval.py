@@ -18,7 +18,7 @@ from geraft.errors import AddressInUse
 from geraft.kv import KeyValueApp
 from geraft.runtime import node_runtime
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.threads.switch_interval import SwitchInterval
+from geraft.threads.thread_switches import SwitchInterval
 
 
 @pytest.fixture(autouse=True)

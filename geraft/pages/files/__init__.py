@@ -5,6 +5,7 @@ open_files   OpenFiles: reads and verifies the blocks of data files, and marks d
 page_map     the tree that leads from page numbers to blocks
 roots        Root: one version of a database, and the root file that shows the newest one
 version      Version: reads the pages of one root
+fast_reads   reads the pages of a version for SQLite, in runs where that pays
 newest       finds the newest version in any process of the machine, without a lock
 appender     Appender: appends pages, and the changed nodes of their map
 building     writes the pages of a full snapshot to new files

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from os import pread
 from typing import TypeVar
 
 from zlib_ng.zlib_ng import crc32
 
 from geraft.errors import StorageCorrupt
 from geraft.files import wait_for_disk
-from geraft.pages.deltas import PAGE_BYTES
-from geraft.pages.files.open_files import ENTRY, NO_ENTRY, OpenFiles
+from geraft.pages.files.open_files import NO_ENTRY, OpenFiles
 from geraft.pages.files.page_map import CACHED_NODES_MAX, FANOUT, MapReader, NodeCache, entry_at, pages_of
 from geraft.pages.files.roots import Root
-from geraft.threads.signal_handlers import raise_interrupt
 
 PAGES_AT_ONCE = 64
 """Number of pages in each record of a snapshot. The checksums of stored snapshots depend on it."""
@@ -48,31 +45,6 @@ class Version:
         if entry == NO_ENTRY:  # the map is intact, so all nodes lack this page
             raise StorageCorrupt(f"no transaction has written page {number} of the database", path=self.files.prefix)
         return self.files.read(entry, number)
-
-    def make_fast_read(self, read_otherwise: Read) -> Read:
-        """Return a function that reads whole pages after the first one, by their offset in the database's file.
-
-        SQLite calls it for each page of a query, so it has shifts in place of the constants, and calls no other Python
-        function. It passes any other read, and any that fails, to read_otherwise.
-        """
-        leaves = self._leaves
-        descriptors = self.files.descriptors
-        size_bytes = self.head.page_count * PAGE_BYTES
-        unpack_entry = ENTRY.unpack_from
-
-        def read(amount: int, offset: int) -> bytes:
-            if amount == 4096 and 0 < offset < size_bytes:
-                leaf = leaves.get(offset >> 20) or self._load_leaf(offset >> 20)
-                file, slot, checksum = unpack_entry(leaf, offset >> 8 & 0xFF0)
-                try:
-                    page = pread(descriptors[file], 4096, slot << 12)
-                    if crc32(page, (offset >> 12) + 1) == checksum:
-                        return page
-                except (KeyError, OSError) as error:
-                    raise_interrupt(error)
-            return read_otherwise(amount, offset)
-
-        return read
 
     def _load_leaf(self, index: int) -> bytes:
         if len(self._leaves) >= CACHED_NODES_MAX:

@@ -1,13 +1,14 @@
 """Internal. Serves reads, waits for topics, and serves feeds.
 
 read_workers      threads that run process_read
-inline_reads      stale and lease reads in the calling thread
+inline_reads      reads in the calling thread
 leader_questions  a follower asks its leader for the read index
 follower_reads    linearizable reads on followers
 lease_reads       reads under the node's read lease
 passing_reads     the pending entries that such reads may pass
 lease_publisher   shows that lease to other threads and processes
 lease_server      passes the shared memory with that lease to other processes
+sole_voter        shows the commit index of a sole voter to other threads and processes
 topic_waits       calls that wait on the leader until an entry notifies one of their topics
 feeds             entries for the consumers of feeds
 feed_retention    how much of the log is kept for feeds

@@ -17,6 +17,7 @@ from geraft.runtime.reads.leader_questions import LeaderQuestions
 from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
+from geraft.threads.greenlet_turns import GreenletTurns
 from geraft.threads.native import holds, monotonic, native_ident, on_own_thread
 from geraft.threads.reentry import sections
 from geraft.threads.signal_handlers import raise_interrupt
@@ -41,7 +42,8 @@ class InlineReader:
     A lease read needs two values, each written by a single thread: RaftDriver.lease_view and Applier.applied_index.
     After the call has begun, the caller reads them in this order, and checks the clock last. If the checks pass, there
     was a moment during the call at which no other node could lead and this app had applied every acknowledged write.
-    A read under the node's read lease uses LeasePublisher.view in the same way.
+    A read under the node's read lease uses LeasePublisher.view in the same way. A linearizable read on the only
+    voter uses SoleVoterPublisher.commit_index, and no clock.
 
     threads: the kind of threads or greenlets on which user code runs.
     """
@@ -51,6 +53,7 @@ class InlineReader:
         self._life = life
         self._allowed = parts.app.reads_in_callers
         self._reading: set[object] = set()
+        self._turns = GreenletTurns()
         self.threads: ThreadBackend = NATIVE_THREADS
 
     def can_answer(self, consistency: Consistency, min_index: int = 0) -> bool:
@@ -65,6 +68,7 @@ class InlineReader:
         parts = self._parts
         lease_view = parts.driver.lease_view
         read_lease = parts.lease_reads.publisher.view
+        sole_index = parts.lease_reads.sole_voter.commit_index
         applied_index = parts.applier.applied_index
         if parts.applier.state_error:
             return False  # the node loop raises the right error
@@ -75,6 +79,8 @@ class InlineReader:
             if has_read_lease or (leads_alone and parts.lease_reads.is_allowed()):
                 parts.lease_reads.counts[LeasePath.LOCAL] += 1
             return has_read_lease or leads_alone
+        if consistency is Consistency.LINEARIZABLE:
+            return sole_index is not None and applied_index >= max(sole_index, parts.calls.levels.raised_index)
         return consistency in LOCAL_CONSISTENCIES and applied_index >= min_index
 
     @property
@@ -110,9 +116,16 @@ class InlineReader:
 
     def read_now(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
         """Read in the calling thread; return None if the read needs the node loop. Raises the errors of `read`."""
-        if consistency is not Consistency.LINEARIZABLE and self.can_answer(consistency, min_index):
+        if consistency is Consistency.LINEARIZABLE and not self._may_skip_loop():
+            return None
+        if self.can_answer(consistency, min_index):
             return self.read(request)
         return self.read_past(request) if consistency is Consistency.LEASE else None
+
+    def _may_skip_loop(self) -> bool:
+        """Return whether this node is the only voter, and the caller need not let other greenlets run."""
+        is_sole_voter = self._life.runs_here and self._parts.lease_reads.sole_voter.commit_index is not None
+        return is_sole_voter and not self._turns.is_over()
 
     def read_past(self, request: bytes) -> bytes | None:
         """Answer a lease read in the calling thread if no pending entry can change its answer, or return None."""

@@ -71,6 +71,11 @@ class LeasePublisher:
             self._server.stop(timeout_seconds)
 
     @property
+    def memory(self) -> LeaseMemory | None:
+        """The lease memory; None until it is shared."""
+        return self._memory
+
+    @property
     def file_read_count(self) -> int:
         """The number of reads that have used the lease memory. Any thread."""
         return self._memory.read_count if self._memory is not None else 0
@@ -91,7 +96,7 @@ class LeasePublisher:
         read_index = read_leases.read_index(raft)
         view = ReadLeaseView(until_seconds, read_index, self._tail(read_index))
         if self._memory is not None:
-            files_index = self._files_index(view.read_index)
+            files_index = self.files_index(self._written, view.read_index)
             record = LeaseRecord(until_seconds, self._run, files_index, raft.commit_index, view.read_index)
             if record != self._written:
                 self._memory.write(record)
@@ -120,15 +125,17 @@ class LeasePublisher:
         batches = raft.log.cached(before_index + 1, read_index, INDEX_MAX)
         return LogTail(batches, self._run) if batches else None
 
-    def _files_index(self, read_index: int) -> int:
+    def files_index(self, written: LeaseRecord | None, read_index: int) -> int:
         """Return the last entry up to read_index that may change the app's own files, or a later one.
 
         So the processes that read these files need not wait for writes to the app's other state.
+
+        written: the last record of the same run.
         """
-        may_change, examined_index = self._may_change_files, self.view.read_index
-        if may_change is None or self._written is None or read_index < examined_index:
+        may_change = self._may_change_files
+        if may_change is None or written is None or read_index < written.read_index:
             return read_index
-        index = self._written.database_index
+        index, examined_index = written.database_index, written.read_index
         if read_index == examined_index:
             return index
         batches = self._raft.log.cached(examined_index + 1, read_index, INDEX_MAX)

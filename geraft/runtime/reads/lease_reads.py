@@ -14,6 +14,7 @@ from geraft.runtime.loop.raft_driver import RaftDriver
 from geraft.runtime.reads.lease_publisher import LeasePublisher, ReadLeaseView
 from geraft.runtime.reads.passing_reads import PassingReads, ReadPast
 from geraft.runtime.reads.read_workers import ReadWorkers
+from geraft.runtime.reads.sole_voter import SoleVoterPublisher
 from geraft.threads.inbox import Inbox
 from geraft.threads.waiters import fail
 
@@ -24,6 +25,7 @@ class LeaseReads:
     is_allowed: a function that returns whether this node may hold read leases. Any thread may call it. While the node
     may not, no read is counted.
     read_past: the function of the app that answers a read in spite of pending entries; None if it has none.
+    has_workers: whether other processes may read the app's files, and so can use the record of a sole voter.
     """
 
     def __init__(
@@ -37,11 +39,15 @@ class LeaseReads:
         *,
         is_allowed: Callable[[], bool],
         read_past: ReadPast | None,
+        has_workers: bool = False,
     ) -> None:
         self._driver = driver
         self._raft = driver.raft
         self._callers = callers
         self.publisher = publisher
+        self.sole_voter = SoleVoterPublisher(driver.raft, publisher)
+        self._has_workers = has_workers
+        self._shows_lease = self._shows_sole_voter = self._is_sharing = False
         self.is_allowed = is_allowed
         self._inbox = inbox
         self._applier = applier
@@ -141,10 +147,28 @@ class LeaseReads:
             self._want_lease()
 
     def _want_lease(self) -> None:
-        if self._driver.before_effects is None:  # a node without lease reads does no work for them
-            self._driver.before_effects = self.publisher.publish
-            self._applier.queue.put(self.publisher.start_sharing)
+        self._shows_lease = True
+        self._start_publishing(shares=True)
         self._driver.step(ReadLeaseWanted())
+
+    def note_linearizable_read(self) -> None:
+        """If this node is the only voter, show its commit index from the next step on, so later reads need not ask."""
+        if not self._shows_sole_voter and self._raft.is_only_voter and self.is_allowed():
+            self._shows_sole_voter = True
+            self._start_publishing(shares=self._has_workers)
+
+    def _start_publishing(self, *, shares: bool) -> None:
+        self._driver.before_effects = self._publish  # a node without such reads does no work for them
+        if shares and not self._is_sharing:
+            self._is_sharing = True
+            self._applier.queue.put(self.publisher.start_sharing)
+
+    def _publish(self) -> None:
+        if self._shows_lease:
+            self.publisher.publish()
+        if self._shows_sole_voter:
+            self.sole_voter.publish()
+            self._shows_sole_voter = self.sole_voter.commit_index is not None
 
 
 def _may_try_passing(call: Call) -> bool:

@@ -51,6 +51,8 @@ class LeaseServer:
             on_failure.callback(close_now, self._descriptor)
             self.memory = LeaseMemory(self._descriptor, self._token)
             self._stop_sender, self._stop_receiver = (on_failure.enter_context(closing(end)) for end in socketpair())
+            register_private_descriptor(self._stop_sender.fileno())  # a forked child must not hold the lifeline open
+            on_failure.callback(unregister_private_descriptor, self._stop_sender.fileno())
             start_native_thread(self._run, name=f"geraft lease server {label}")
             on_failure.pop_all()
 
@@ -58,6 +60,7 @@ class LeaseServer:
         """End the thread, and wait until it has deleted the socket. Readers keep the memory. May be called again."""
         if self._stop_waiter is None:
             self._stop_waiter = Waiter()
+            unregister_private_descriptor(self._stop_sender.fileno())
             with closing(self._stop_sender), suppress(OSError):
                 self._stop_sender.send(b"\0", MSG_NOSIGNAL)
             self._stop_waiter.wait(timeout_seconds)
@@ -84,7 +87,8 @@ class LeaseServer:
             register_private_descriptor(listener.fileno())
             stack.callback(unregister_private_descriptor, listener.fileno())
             write_lease_file(self._path, self._token)  # last, so a reader of this token reaches no earlier socket
-            attached = [(SOL_SOCKET, SCM_RIGHTS, DESCRIPTOR.pack(self._descriptor))]
+            lifeline = self._stop_receiver.fileno()
+            attached = [(SOL_SOCKET, SCM_RIGHTS, DESCRIPTOR.pack(self._descriptor) + DESCRIPTOR.pack(lifeline))]
             while self._stop_waiter is None:
                 self._wait_until_readable(listener)
                 with suppress(BlockingIOError, ConnectionError):

@@ -346,6 +346,7 @@ class Lifecycle:
             self.stop_ticks()
             parts.commit_record.save(parts.raft, parts.identity)
             parts.lease_reads.publisher.withdraw()
+            parts.lease_reads.sole_voter.withdraw()
             if parts.quiescence is not None:
                 parts.quiescence.end()
             unprocessed = parts.inbox.close()

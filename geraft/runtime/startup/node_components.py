@@ -244,6 +244,7 @@ class NodeComponents:
         why_no_leader: Callable[[], str],
         why_refused: Callable[[str], str],
         readiness_changed: Callable[[str], None],
+        is_hosted: bool = False,
     ) -> None:
         """Create the node loop, the handlers for the items of its inbox, and the handlers for the core's effects.
 
@@ -251,6 +252,7 @@ class NodeComponents:
         why_refused: a function that takes a peer's id and returns why the connection to that peer is refused.
         readiness_changed: a callback that receives the reason why the node is not ready ("" if it is) whenever that
         changes. It must not block.
+        is_hosted: whether the node is one of the groups of a RaftHost.
         """
         settings = self._settings
         label = self.label
@@ -286,6 +288,7 @@ class NodeComponents:
             # A group that may quiesce has no regular heartbeats, which would renew its leases.
             is_allowed=lambda: applier.cluster_state.feature_level >= READ_LEASE_LEVEL and not ticks.may_quiesce,
             read_past=extension.read_past,
+            has_workers=extension.may_change_files is not None and not is_hosted,
         )
         self.calls = calls = CallHandler(
             driver,

@@ -32,14 +32,14 @@ class SimulatedLeaseFile(LeaseMemory):
         self.store_id = store_id
         self.clock = clock
         self.view: ReadLeaseView = NO_LEASE
-        self._record: LeaseRecord | None = None
+        self._records: dict[int, LeaseRecord | None] = {}
         self._read_count = 0
 
-    def write(self, record: LeaseRecord | None) -> None:
-        self._record = record
+    def write(self, record: LeaseRecord | None, at: int = 0) -> None:
+        self._records[at] = record
 
-    def read(self) -> LeaseRecord | None:
-        record = self._record
+    def read(self, at: int = 0) -> LeaseRecord | None:
+        record = self._records.get(at)
         return record if record is not None and self.clock() < record.until_seconds else None
 
     @property
