@@ -165,10 +165,13 @@ def find_postgresql() -> Path | None:
     return Path(found).resolve().parent if found and find_spec("psycopg") else None
 
 
-def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: Relay) -> list[Machine]:
+def start_postgresql(
+    processes: Processes, folder: Path, programs: Path, relay: Relay, *, has_standbys: bool = True
+) -> list[Machine]:
     """Start a primary and two standbys, and block until a commit waits for a standby.
 
     Returns the settings for workers on the machines of a standby, the primary, and the other standby.
+    has_standbys: if false, the primary runs alone.
     """
     import psycopg
 
@@ -178,7 +181,7 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: 
         user = pwd.getpwnam("nobody")
         os.chown(folder, user.pw_uid, user.pw_gid)
         options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
-    primary, *standbys = free_ports(3)
+    primary, *standbys = free_ports(3 if has_standbys else 1)
     host, _, routed_port = relay.route_to(f"127.0.0.1:{primary}").rpartition(":")
 
     def start(port: int, *settings: str) -> None:
@@ -202,13 +205,13 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: 
     initdb = [programs / "initdb", "-D", str(primary), "-U", "bench", "-A", "trust", "-E", "UTF8", "--no-locale", "-N"]
     if subprocess.run(initdb, check=False, **options).returncode:
         raise SystemExit(f"initdb failed: PostgreSQL's user must be able to reach {folder}; choose a --directory")
-    start(primary, "--synchronous_standby_names=ANY 1 (*)")
+    start(primary, "--synchronous_standby_names=" + ("ANY 1 (*)" if standbys else ""))
     wait_for("true")
     for port in standbys:
         copy = ["-D", str(port), "-d", f"host={host} port={routed_port} user=bench", "-R", "-N", "--checkpoint=fast"]
         subprocess.run([programs / "pg_basebackup", *copy], check=True, **options)
         start(port)
-    wait_for("count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'")
+    wait_for(f"count(*) = {len(standbys)} FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'")
     os.sync()  # or the first round would wait for the files of the three servers
     database = {"ENGINE": "django.db.backends.postgresql", "HOST": host, "USER": "bench", "NAME": "postgres"}
     return [Machine(database | {"PORT": port}) for port in (routed_port, primary, routed_port)]
@@ -218,6 +221,13 @@ def sqlite_machine(path: Path) -> Machine:
     pragmas = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL"
     options = {"init_command": pragmas, "transaction_mode": "IMMEDIATE", "timeout": WAIT_SECONDS}
     return Machine({"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": options})
+
+
+def one_node_machine(folder: Path, **site: str) -> Machine:
+    """Return the settings for a site on one node, with these further entries of GERAFT. Starts no process."""
+    (address,) = free_addresses(1)
+    node = {"DIRECTORY": str(folder), "LISTEN": address, "OPEN_TIMEOUT_SECONDS": WAIT_SECONDS}
+    return Machine(GERAFT_DATABASE, node | site)
 
 
 def start_workers(processes: Processes, machines: list[Machine], count: int, tree: Path | None = None) -> Workers:

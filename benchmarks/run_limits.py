@@ -75,14 +75,19 @@ def parse_and_supervise(
     sys.exit(_supervise(directory, limit_seconds, stop_signal, keeps_failures))
 
 
+def adopt_orphans() -> None:
+    """On Linux, make orphaned descendants children of this process, also those that have left its process group."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+
+
 def _supervise(directory: Path, limit_seconds: float, stop_signal: int, keeps_failures: bool) -> int:
     """Run the program in a new folder, clean up, and return the exit status."""
     received: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup ignores it
             signal.signal(number, lambda number, _: received.append(number))
-    if sys.platform == "linux":  # orphans become children of this process, also those that have left the group
-        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+    adopt_orphans()
     deadline = time.monotonic() + limit_seconds
     folder = Path(tempfile.mkdtemp(prefix="geraft-run-", dir=directory))
     environment = os.environ | dict.fromkeys((FOLDER_VARIABLE, "TMPDIR", "SQLITE_TMPDIR"), str(folder))

@@ -24,7 +24,9 @@ HELPERS = (
     "page_site.py",
     "processes.py",
     "relay.py",
+    "rounds.py",
     "run_limits.py",
+    "threaded_site.py",
     "usage.py",
     "web_processes.py",
 )
@@ -201,6 +203,29 @@ changes = [("", ""), (": 5", ": 4"), (": 5", ": 7"), ("h2", "p"), ("user 1", "us
 print([pages.is_right(page.replace(*change), 1, {1: 5}, {1: 5}) for change in changes])
 """
     assert output_of(code) == "[True, False, False, False, False, False]\n"
+
+
+@pytest.mark.extended
+def test_sites_alternate_and_ratios_are_taken_within_each_round() -> None:
+    code = """
+import rounds
+figures = iter([2, 1, 10, 40, 9, 3])
+rounds.compare("title", {"a": 0, "b": 0}, [lambda site: {"row": next(figures)}], [("a", "b"), ("a", "absent")], 3)
+"""
+    assert " ".join(output_of(code).split()) == "title a b a / b row 9.0 3.0 3.00 (2.00 to 4.00)"
+
+
+@pytest.mark.linux
+@pytest.mark.extended
+def test_cpu_time_of_a_command_includes_a_process_that_outlives_it() -> None:
+    command = "import os, time\nif not os.fork():\n    while time.process_time() < 0.5: pass"
+    code = f"""
+import one_node, subprocess, sys
+one_node.adopt_orphans()
+subprocess.run([sys.executable, "-c", {command!r}])
+print(one_node.wait_for_children())
+"""
+    assert float(output_of(code)) > 0.45  # the system rounds CPU time down to its ticks
 
 
 @pytest.mark.extended
