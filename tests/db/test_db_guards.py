@@ -340,6 +340,7 @@ def test_interrupted_rollback_needs_no_second_one(staging: Connection) -> None:
     assert (staging.in_transaction, rows(staging)) == (False, [(1, 0)])
 
 
+@pytest.mark.usefixtures("asking_reads")
 def test_error_of_an_interrupted_statement_does_not_reach_the_next_one(connect: Connect) -> None:
     connection = connect()
     with (
