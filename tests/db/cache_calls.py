@@ -1,4 +1,4 @@
-"""The calls that the workers of list_run.py make on a site's cache, with the consistency "lease"."""
+"""The calls that the workers of list_run.py make on a site's cache."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ class Load(NamedTuple):
     write_share: float
     clear_weight: float
     ttl_seconds_max: float
+    consistency: str = "lease"
 
 
 LOADS = {"lease cache": Load(0.2, 1, 0.6), "sparse cache": Load(0.008, 6, 2.0)}
 """Up to 100 and 4 writes a second. In a steady stream, a follower that is cut off usually has a pending entry. It then
 does not use its lease, which hides a leader that ignores the lease."""
+LOADS["growing cache"] = Load(0.1, 1, 0.6, "linearizable")
 WRITE_WEIGHTS = {"set": 40, "set_many": 15, "add": 15, "incr": 20, "delete": 10}
 PAIR_WEIGHTS = (1, 2, 4, 8)
 """How often each of the pairs in use is written. All are read equally often, so some values stay kept for long."""
@@ -34,8 +36,8 @@ PAIR_SECONDS = 5.0
 _running = threading.local()
 
 
-def open_cache(store: Structures) -> SiteCache:
-    return SiteCache(store.with_options(consistency="lease"), "history")
+def open_cache(store: Structures, mode: str) -> SiteCache:
+    return SiteCache(store.with_options(consistency=LOADS[mode].consistency), "history")
 
 
 def mark_kept_reads() -> None:

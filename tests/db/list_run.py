@@ -159,8 +159,7 @@ class Run:
             self._dial: dict[str, dict[str, str]] = {id: {} for id in members}
             for id, other in permutations(members, 2):
                 self._dial[id][members[other]] = self._links.add(id, other, members[other])
-            for place in range(list_worker.WORKERS + list_worker.READERS * self._has_leases):
-                self._start(place)
+            self._start_cluster()
             try:
                 self._wait_until("the tables exist", self._create_tables)
                 self._order("work")
@@ -177,6 +176,10 @@ class Run:
                 found.append(f"no progress: {error}")
             with using_limits(patient_except()):  # the faults have ended
                 return self._judge(found)
+
+    def _start_cluster(self) -> None:
+        for place in range(list_worker.WORKERS + list_worker.READERS * self._has_leases):
+            self._start(place)
 
     def _start(self, place: int) -> None:
         id = f"n{place % 3 + 1}"
@@ -383,7 +386,7 @@ class Run:
     def _read_cache(self, id: str) -> Iterator[CacheCall]:
         """Read each pair of keys that a worker has used."""
         with geraft.open(self._directory / id, Structures, role="attach") as store:
-            cache = open_cache(store)
+            cache = open_cache(store, self._mode)
             for pair in {one.pair for one in self._history()}:
                 last = CacheCall(id, time.monotonic(), outcome="committed", pair=pair)
                 last.result = make_call(cache, last)

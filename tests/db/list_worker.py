@@ -34,12 +34,15 @@ import geraft.opening
 from geraft import signals
 from geraft.core import lease_holders
 from geraft.errors import GeraftError, NothingHappened
+from geraft.node.sole_voter_reader import SoleVoterReader
+from geraft.runtime.reads import sole_voter
 from geraft.structures import Structures
 
 CONFIG = geraft.Config(compaction_log_bytes=300_000, trailing_entries=10, state_check_entries=100)
 WORKERS, THREADS = 6, 2
 CACHE_MODES = tuple(cache_calls.LOADS)
-LEASE_MODES = ("lease", *CACHE_MODES)
+LEASE_MODES = ("lease", "lease cache", "sparse cache")
+GROWTH_MODES = ("growing database", "growing cache")
 READERS = 3
 """In these modes, each machine has a further worker that only reads, and that never takes its node over."""
 SCHEMA = """CREATE TABLE IF NOT EXISTS lists (id INTEGER PRIMARY KEY, items TEXT, padding DEFAULT (zeroblob(3000)));
@@ -58,7 +61,10 @@ ROUND_SECONDS, BURST_SECONDS = 3.0, 0.6
 
 
 class Settings(NamedTuple):
-    """mode: "default", "overlap", "read committed" or one of LEASE_MODES. mutations: for break_in_one_place."""
+    """mode: "default", "overlap", "read committed", or one of LEASE_MODES or GROWTH_MODES.
+
+    mutations: for break_in_one_place.
+    """
 
     name: str
     place: int
@@ -161,6 +167,9 @@ class Worker:
         for name in ("snapshot_installed", "state_diverged", "apply_failed"):
             getattr(signals, name).connect(partial(self._note_signal, name), weak=False)
         geraft.opening.RaftNode = partial(geraft.RaftNode, dial=settings.dial)  # geraft.open has no such argument
+        if settings.mode in GROWTH_MODES:
+            sole_voter.SHOWN_SECONDS = 3600  # so that no history is correct only because a record has expired
+            SoleVoterReader.count_read = lambda _: self._note(event="reads without a message")
         id = os.path.basename(settings.directory)
         store = geraft.open(
             settings.directory,
@@ -203,7 +212,7 @@ class Worker:
         settings = self._settings
         run_once: Callable[[Random, str], None]
         if settings.mode in CACHE_MODES:
-            run_once = partial(self._call_cache, cache_calls.open_cache(store))
+            run_once = partial(self._call_cache, cache_calls.open_cache(store, settings.mode))
         elif settings.mode == "read committed":
             run_once = partial(self._run_transaction, DjangoDriver())
         else:
