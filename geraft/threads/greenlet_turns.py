@@ -12,10 +12,23 @@ class GreenletTurns:
 
     def __init__(self) -> None:
         self._count = 0
+        self._is_passed_on = False
 
     def is_over(self) -> bool:
-        """Return whether this call should take the slower way, on which it waits and other greenlets run."""
+        """Return whether this call should ask the node, so that it waits and other greenlets run."""
         if existing_hub() is None:
             return False
         self._count += 1
-        return not self._count % CALLS_PER_TURN
+        self._is_passed_on = not self._count % CALLS_PER_TURN
+        return self._is_passed_on
+
+    def is_over_in_node(self) -> bool:
+        """Return whether a node should make its caller wait. That includes a call that `is_over` has sent to it."""
+        if existing_hub() is None:
+            return False
+        is_over = self._is_passed_on or self.is_over()
+        self._is_passed_on = False
+        return is_over
+
+
+greenlet_turns = GreenletTurns()

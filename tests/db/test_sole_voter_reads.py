@@ -67,8 +67,9 @@ def write(store: Any, value: int) -> None:
 class Reader:
     """Reads the value from the database or the cache in a worker, or from a structure in the node's process."""
 
-    def __init__(self, nodes: OpenedNodes, kind: str) -> None:
-        self.store = store = nodes["n1"] if kind == "structure" else nodes.open("n1", "attach")
+    def __init__(self, nodes: OpenedNodes, kind: str, *, runs_node: bool = False) -> None:
+        runs_node = runs_node or kind == "structure"
+        self.store = store = nodes["n1"] if runs_node else nodes.open("n1", "attach")
         connection, cache = geraft.db.connect(store), CacheReader(store, "pages")
         self.read: Callable[[], int] = {
             "database": lambda: connection.execute("SELECT * FROM t").fetchall()[0][0],
@@ -76,7 +77,7 @@ class Reader:
             "structure": lambda: store.cache("pages").get("key"),
         }[kind]
         self._ask = (store.node._slot().route, "read")
-        if kind == "structure":
+        if runs_node:
             self._ask = (store.node.raft_node._runtime.local_reads, "submit")
         wait_until("a read sends no message", lambda: not self.asks())
 
@@ -173,3 +174,11 @@ def test_closed_store_answers_no_read(reader: Reader) -> None:
 def test_greenlet_that_polls_waits_now_and_then(reader: Reader) -> None:
     gevent.get_hub()
     assert any(reader.asks() for _ in range(CALLS_PER_TURN))
+
+
+@pytest.mark.parametrize("kind", ["database", "cache"])
+def test_greenlet_that_polls_in_the_process_of_the_node_waits_as_often(nodes: OpenedNodes, kind: str) -> None:
+    reader = Reader(nodes, kind, runs_node=True)
+    gevent.get_hub()
+    for _ in range(3 * CALLS_PER_TURN):
+        assert any(reader.asks() for _ in range(CALLS_PER_TURN))

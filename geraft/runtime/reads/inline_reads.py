@@ -17,7 +17,7 @@ from geraft.runtime.reads.leader_questions import LeaderQuestions
 from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
-from geraft.threads.greenlet_turns import GreenletTurns
+from geraft.threads.greenlet_turns import greenlet_turns
 from geraft.threads.native import holds, monotonic, native_ident, on_own_thread
 from geraft.threads.reentry import sections
 from geraft.threads.signal_handlers import raise_interrupt
@@ -53,7 +53,6 @@ class InlineReader:
         self._life = life
         self._allowed = parts.app.reads_in_callers
         self._reading: set[object] = set()
-        self._turns = GreenletTurns()
         self.threads: ThreadBackend = NATIVE_THREADS
 
     def can_answer(self, consistency: Consistency, min_index: int = 0) -> bool:
@@ -125,7 +124,7 @@ class InlineReader:
     def _may_skip_loop(self) -> bool:
         """Return whether this node is the only voter, and the caller need not let other greenlets run."""
         is_sole_voter = self._life.runs_here and self._parts.lease_reads.sole_voter.commit_index is not None
-        return is_sole_voter and not self._turns.is_over()
+        return is_sole_voter and not greenlet_turns.is_over_in_node()
 
     def read_past(self, request: bytes) -> bytes | None:
         """Answer a lease read in the calling thread if no pending entry can change its answer, or return None."""
