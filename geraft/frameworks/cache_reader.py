@@ -6,7 +6,7 @@ A running process of 0.5.0 may import this module, so it uses only names that 0.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -16,7 +16,7 @@ from geraft.node.sole_voter_reader import SoleVoterReader
 from geraft.objects.calls import CLUSTER_LEVEL, pack_method_check, read_answer
 from geraft.storage.lease_file import LeaseFileReader
 from geraft.structures import Structures
-from geraft.structures.base.handle import call_store
+from geraft.structures.base.handle import call_store, checked_ttl
 from geraft.structures.base.own_code import is_built_in
 from geraft.structures.collections.cache_answer import LOOK_UP_LEVEL, CacheAnswer
 from geraft.threads.native import monotonic
@@ -35,6 +35,7 @@ class CacheReader:
         kind = type(store)
         has_look_up = hasattr(kind, "_geraft_cache_look_up") and is_built_in(kind.cache_get.function)
         self._link = link = store._geraft_link_or_none() if has_look_up else None
+        self._has_plain_set = has_look_up and is_built_in(kind.cache_set.function)
         self._has_level = False
         self._ask_level_at_seconds = -math.inf
         self._kept: KeptValues | None = None
@@ -53,6 +54,15 @@ class CacheReader:
         if found is None and self._can_look_up():
             return kept.ask(keys, lease, self._ask)
         return found
+
+    def keep_written(self, items: dict[Any, Any], ttl_seconds: float | None, write: Callable[[], object]) -> None:
+        """Call `write`, which sets the items. Keep the value of a single item; several could displace each other."""
+        if self._kept is not None and self._has_level and self._has_plain_set and len(items) == 1:
+            ((key, value),) = items.items()
+            if type(key) in TEXT and (lease := self._kept.lease_file.read()) is not None:
+                self._kept.set(key, value, checked_ttl(ttl_seconds), lease, write)
+                return
+        write()
 
     def look_up(self, keys: Sequence[Any]) -> tuple[dict[Any, Any], int] | None:
         """Return the values of the keys that exist, and the count of deletions; None if that is not possible now."""

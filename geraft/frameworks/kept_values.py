@@ -1,4 +1,4 @@
-"""KeptValues: the values of a cache that a process has read, and reads again without a message.
+"""KeptValues: the values of a cache that a process has read or just set, and reads again without a message.
 
 docs/hazards.md, rule 37, has the argument. A running process of 0.5.0 may import this module, but never uses it.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from sys import getsizeof
 from time import time as wall_clock
 from typing import Any, NamedTuple
 
@@ -26,7 +27,10 @@ ITEM_OVERHEAD_BYTES = 320
 Ask = Callable[[Sequence[str], Sequence[int] | None], CacheAnswer]
 """A function that makes a lease read of keys, and of the changes since a position."""
 Found = tuple[dict[str, Any], int, float]
-"""The values of the keys that exist, the count of deletions, and the seconds until the first of these keys expires."""
+"""The values of the keys that exist, the count of deletions, and the seconds until the first of these keys expires.
+
+Only a miss needs the count, so it may be 0 if all keys exist.
+"""
 
 
 class _Item(NamedTuple):
@@ -54,6 +58,17 @@ class _Validity(NamedTuple):
     deletion_count: int
 
 
+class _OwnSet(NamedTuple):
+    """The last set of this process. Its value is current while the lease has this run and exactly this read index."""
+
+    run: int
+    read_index: int
+    key: str
+    value: bytes | int
+    ttl_seconds: float
+    sent_at_seconds: float
+
+
 class KeptValues:
     """The kept items of one cache. Safe in any thread, greenlet or signal handler, as no method waits for another."""
 
@@ -64,6 +79,7 @@ class KeptValues:
         self._validity: _Validity | None = None
         """None while the items are being changed, and after an interrupt of that change."""
         self._changing = native_lock()
+        self._own_set: _OwnSet | None = None
 
     def find(self, keys: Sequence[str], lease: LeaseRecord) -> Found | None:
         """Answer a read from the kept items; None unless all keys are kept and current.
@@ -72,13 +88,13 @@ class KeptValues:
         """
         validity = self._validity
         if validity is None or lease.run != validity.run or lease.read_index > validity.last_index:
-            return None
+            return self._find_own(keys, lease)
         values = {}
         deadline_seconds = math.inf
         for key in keys:
             item = self._items.get(key)
             if item is None:
-                return None
+                return self._find_own(keys, lease)
             if item.packed is not None:
                 values[key] = unpack(item.packed)
             if item.deadline_seconds < deadline_seconds:
@@ -88,6 +104,29 @@ class KeptValues:
             return None
         self.lease_file.count_read()
         return values, validity.deletion_count, left_seconds
+
+    def _find_own(self, keys: Sequence[str], lease: LeaseRecord) -> Found | None:
+        own = self._own_set
+        if own is None or lease.read_index != own.read_index or lease.run != own.run or list(keys) != [own.key]:
+            return None
+        left_seconds = own.ttl_seconds - abs(wall_clock() - own.sent_at_seconds)
+        if left_seconds <= 0:
+            return None
+        self.lease_file.count_read()
+        return {own.key: own.value}, 0, left_seconds
+
+    def set(self, key: str, value: Any, ttl_seconds: float, lease: LeaseRecord, write: Callable[[], object]) -> None:
+        """Call `write`, which sets this key alone, and keep the value for as long as the log has no other new entry.
+
+        ttl_seconds: 0 for no limit.
+        lease: the node's lease before the write.
+        """
+        sent_at_seconds = wall_clock()
+        write()
+        # Sites store these two types. They are immutable, so the write need not pay for a copy.
+        if type(value) in (bytes, int) and getsizeof(value) <= ITEM_BYTES_MAX:
+            read_index = lease.read_index + 1
+            self._own_set = _OwnSet(lease.run, read_index, key, value, ttl_seconds or math.inf, sent_at_seconds)
 
     def ask(self, keys: Sequence[str], lease: LeaseRecord, ask: Ask) -> Found:
         """Read the keys with one question, keep their values, and drop the items that have changed."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from geraft.common.logs import Logger
@@ -65,7 +66,7 @@ class SiteCache(Cache[Any]):
     def look_up(self, keys: Iterable[Any]) -> tuple[dict[Any, Any], int | None]:
         """Return the values of the keys that exist, and the count of deletions in all caches at that moment.
 
-        The count is None below feature level 6, and for keys that are not text.
+        The count is None below feature level 6, and for keys that are not text. It may be 0 if all keys exist.
         """
         keys = list(keys)
         return self._reader.look_up(keys) or (super().get_many(keys), None)
@@ -76,6 +77,10 @@ class SiteCache(Cache[Any]):
             return super().ttl_seconds(key)
         values, _, left_seconds = found
         return left_seconds if values and left_seconds < math.inf else None
+
+    def set_many(self, items: Mapping[Any, Any], *, ttl_seconds: float | None = None) -> None:
+        items = dict(items)
+        self._reader.keep_written(items, ttl_seconds, partial(super().set_many, items, ttl_seconds=ttl_seconds))
 
     def replace(self, items: Mapping[str, Any], ttl_seconds: float | None) -> list[str]:
         """Set the keys. Return those whose values are too large; their outdated values are deleted."""

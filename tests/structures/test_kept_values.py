@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 from lease_holder_model import CACHE, LeaseHolder, Site, encode
 
+from geraft.errors import Refused
 from geraft.frameworks import kept_values
 from geraft.objects.calls import pack_batch
 from geraft.objects.methods import command
@@ -53,6 +54,52 @@ def test_kept_bytes_are_bounded() -> None:
         assert len(model.get([*KEYS, "large"])) == 9
         assert (len(model.get("fgh")), model.question_count) == (3, 1)
         assert (len(model.get("e")), model.question_count) == (1, 2)
+
+
+def test_own_set_is_read_without_a_question() -> None:
+    model = worker_with_items()
+    model.set("a", b"new", 60)
+    assert (model.get("a"), model.question_count) == ({"a": b"new"}, 0)
+    assert (model.get("b"), model.get("a"), model.question_count) == ({"b": 2}, {"a": b"new"}, 1)
+    assert model.get("ab") == {"a": b"new", "b": 2}
+
+
+@pytest.mark.parametrize("value", [[1], bytes(kept_values.ITEM_BYTES_MAX)], ids=["mutable", "large"])
+def test_own_set_of_other_values_is_not_kept(value: Any) -> None:
+    model = LeaseHolder()
+    model.set("a", value)
+    assert (model.get("a"), model.question_count) == ({"a": value}, 1)
+
+
+def test_own_set_that_fails_is_not_kept() -> None:
+    def refuse() -> None:
+        model.append(UNRELATED)
+        raise Refused("the set has no effect")
+
+    model = LeaseHolder()
+    with pytest.raises(Refused):
+        model.kept.set("a", 1, 0, model._lease(), refuse)
+    assert model.get("a") == {}
+
+
+def test_rule_37_own_set_is_overtaken_before_its_answer() -> None:
+    model = LeaseHolder()
+    model.set("a", 1, meanwhile=lambda: model.write("cache_delete", ["a"]))
+    assert model.get("a") == {}
+
+
+def test_rule_37_own_set_is_lost_in_a_restore() -> None:
+    model, restored = LeaseHolder(), LeaseHolder()
+    model.set("a", 1)
+    restored.kept, restored.run = model.kept, model.run + 1
+    restored.write("cache_set", {"a": 2})
+    assert restored.get("a") == {"a": 2}
+
+
+def test_rule_37_own_set_expires_while_its_answer_travels() -> None:
+    model = LeaseHolder()
+    model.set("a", 1, 60, meanwhile=lambda: setattr(model, "idle_seconds", 600))
+    assert model.get("a") == {}
 
 
 CHANGES = {

@@ -111,6 +111,27 @@ MUTATIONS = (
         "",
         ("test_rule_37_no_read_passes_a_command_that_calls_an_overridden_one",),
     ),
+    Mutation(
+        "an own set outlives later entries",
+        KEPT,
+        " or lease.read_index != own.read_index",
+        "",
+        ("test_rule_37_own_set_is_overtaken_before_its_answer",),
+    ),
+    Mutation(
+        "an own set is used in another run",
+        KEPT,
+        " or lease.run != own.run",
+        "",
+        ("test_rule_37_own_set_is_lost_in_a_restore",),
+    ),
+    Mutation(
+        "an own set does not age",
+        KEPT,
+        " - abs(wall_clock() - own.sent_at_seconds)",
+        "",
+        ("test_rule_37_own_set_expires_while_its_answer_travels",),
+    ),
 )
 
 
