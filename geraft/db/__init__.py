@@ -17,7 +17,7 @@ keeper      the thread that renews leases and ends idle transactions
 kept_lease  the spare lease of a process that commits in a loop
 slow_writers the warning about a transaction that keeps others waiting
 vfs         the file on which the caller's SQLite works
-overlay     the commits that come with a lease, laid over the page store
+overlay     the commits that come with a lease or that the process has just made, laid over the page store
 spill       the pages and the journal of a transaction, in memory or on disk
 probe       the statement of a readiness page
 errors      the errors that sqlite3 does not have

@@ -27,6 +27,15 @@ class LeasedVersion:
         self._known = 0, -1
         """A run of the lease, and an entry in its log. The process has learnt of each commit up to that entry."""
 
+    @property
+    def run(self) -> int:
+        """The run of the last lease that this process has used."""
+        return self._known[0]
+
+    def note_commit(self, run: int, entry_index: int) -> None:
+        """Note that the process has learnt the version of its own commit. run: the value of `run` before the commit."""
+        self._known = run, entry_index
+
     def learn(self, file: DatabaseFile) -> None:
         """Learn the newest version. Sends a message only if the lease and the page store do not prove it."""
         lease = self._lease_file.read()

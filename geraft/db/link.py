@@ -21,6 +21,7 @@ from geraft.db.keeper import Keeper
 from geraft.db.kept_lease import KeptLease
 from geraft.db.leased_version import LeasedVersion
 from geraft.db.other_release import check_format
+from geraft.db.overlay import OwnCommit
 from geraft.db.vfs import DatabaseFile
 from geraft.db.write_lease import (
     ENDED,
@@ -141,6 +142,7 @@ class DatabaseLink:
         self._structures = Structures.over(node)
         self._seen = 0, 0, 0
         """Generation, version and entry index of the newest version that this process has learnt of."""
+        self._own_commit: OwnCommit | None = None
         ask_under_lease = partial(self._ask_for_version, consistency="lease")
         self._leased_version = LeasedVersion(LeaseFileReader(lease_path_of(node)), ask_under_lease, self._see_stored)
         self._sole_voter_version = LeasedVersion(SoleVoterReader(node), self._ask_for_version, self._see_stored)
@@ -248,6 +250,8 @@ class DatabaseLink:
     ) -> None:
         """Begin to read the newest version that this process has learnt of, once the node of this machine has it.
 
+        A read that has asked for the version does not wait if this process has made that version itself.
+
         commits: those of a Grant, which the node need not have.
         has_asked: False for a stale read. It asks only if the node has no commit, as the node may be new or rebuilding
         its file.
@@ -261,7 +265,7 @@ class DatabaseLink:
                 self._query()
         generation, version, entry_index = self._seen
         attempts = 0
-        while not file.begin(version, commits):
+        while not file.begin(version, commits, self._own_commit_of(generation, version) if has_asked else None):
             if monotonic() > began_at + OUTDATED_SECONDS:
                 check_format(self.node, self.directory, self.name)
             if monotonic() > began_at + (timeout_seconds or time_limits.call_catch_up_seconds):
@@ -276,6 +280,10 @@ class DatabaseLink:
             attempts += 1
             with translating_errors(), contextlib.suppress(ReadTimeout, Unreachable):
                 self._query(seconds=CATCH_UP_SECONDS, consistency="stale", min_index=entry_index)
+
+    def _own_commit_of(self, generation: int, version: int) -> OwnCommit | None:
+        own = self._own_commit
+        return own if own is not None and own.head.version == version and own.generation == generation else None
 
     # Writing
 
@@ -453,6 +461,7 @@ class DatabaseLink:
                 fence()
             commits = present_request().commits
             commits.add(lease.token)
+            run = self._leased_version.run
             try:
                 reply = self._write(Kind.COMMIT, lease, body, LARGE_SECONDS if staged_count else COMMIT_SECONDS)
             except (OutcomeUnknown, AnswerLost) as error:
@@ -462,6 +471,9 @@ class DatabaseLink:
                 raise
             if not reply.is_accepted:
                 commits.discard(lease.token)
+            elif not staged_count:
+                self._keep_commit(file, lease.token, body, reply)
+                self._leased_version.note_commit(run, reply.entry_index)
             return reply
 
         with translating_errors():
@@ -481,6 +493,14 @@ class DatabaseLink:
         self._kept.end(is_committed=reply.is_accepted)
         if not reply.is_accepted:
             raise _refused(lease)
+
+    def _keep_commit(self, file: DatabaseFile, token: bytes, body: bytes, reply: Reply) -> None:
+        """Keep an accepted commit for the readers of this process, as the page store gets it a moment later."""
+        earlier = () if file.overlay is None else file.overlay.commits
+        commits = (*earlier, encode_request(Kind.COMMIT, self.name, token, body))
+        head = Head(reply.version, token, reply.entry_index, file.page_count)
+        own = OwnCommit(reply.generation, head, file.lineage, commits)
+        self._own_commit = own if own.is_small else None
 
     def _stage(
         self, lease: WriteLease, pages: Iterator[tuple[int, bytes]], count: int, on_progress: Progress | None

@@ -27,7 +27,7 @@ from typing import Any, Protocol
 import apsw
 
 from geraft.db.errors import Full
-from geraft.db.overlay import Overlay
+from geraft.db.overlay import Overlay, OwnCommit
 from geraft.db.spill import SpilledBytes, WrittenPages
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_new
 from geraft.pages.files.fast_reads import make_fast_read
@@ -107,7 +107,7 @@ class DatabaseFile(_VirtualFile):
         self.path = PATH_PREFIX + secrets.token_hex(16)
         self.spill_directory = os.path.dirname(directory)
         self._prefix = store_prefix(directory, name)
-        self._lineage = b""
+        self.lineage = b""
         self._stored: Version | None = None
         """The version of the page store that is being read."""
         self._read_stored: Read | None = None
@@ -149,28 +149,37 @@ class DatabaseFile(_VirtualFile):
 
     # For the connection
 
-    def begin(self, least_version: int, commits: Sequence[bytes] = ()) -> bool:
+    def begin(self, least_version: int, commits: Sequence[bytes] = (), own: OwnCommit | None = None) -> bool:
         """Begin to read the newest version; return False if it is older than least_version. Raises StorageError.
 
         commits: COMMIT commands, of which those that follow the version of the page store are laid over it.
+        own: the commit that has made least_version, which is used if the page store lacks it.
         """
         self.release_version()
         newest = newest_version(self._prefix)
         if newest is None:
             return False
-        if newest.lineage != self._lineage:
-            self.needs_reset |= bool(self._lineage)
-            self._lineage = newest.lineage
+        if newest.lineage != self.lineage:
+            self.needs_reset |= bool(self.lineage)
+            self.lineage = newest.lineage
         head = newest.version.head
         self.overlay = None
         if head.version and commits and (overlay := Overlay(head, commits)).head != head:
             self.overlay, head = overlay, overlay.head
         if head.version < least_version:
-            return False
+            if own is None or own.lineage != newest.lineage or not head.version:
+                return False
+            overlay = Overlay(newest.version.head, own.commits)
+            if overlay.head.token != own.head.token:
+                return False
+            self.overlay, head = overlay, own.head
         self._stored = newest.version
         self.head, self.page_count = head, head.page_count
-        if self.overlay is None and self.written is None:
-            self.xRead = make_fast_read(newest.version, self.xRead, self._begin_scan)  # type: ignore[method-assign,assignment]
+        if self.written is None:
+            read = make_fast_read(newest.version, self.xRead, self._begin_scan)
+            if self.overlay is not None:
+                read = self.overlay.make_read(read, self.xRead)
+            self.xRead = read  # type: ignore[method-assign,assignment]
         return True
 
     def begin_writing(self) -> None:

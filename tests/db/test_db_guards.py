@@ -407,6 +407,6 @@ def test_restarted_statement_obeys_the_authorizer_and_leaves_it_in_place(connect
     connection = connect()
     connection.set_authorizer(hide_v)
     connection.execute("UPDATE t SET v = 1")
-    connection._file._lineage = b"earlier"  # as if the page store were replaced
+    connection._file.lineage = b"earlier"  # as if the page store were replaced
     assert rows(connection, "INSERT INTO t SELECT 2, v FROM t RETURNING id") == [(2,)]
     assert (rows(connection, "SELECT changes()"), rows(connect())) == ([(1,)], [(1, 1), (2, None)])

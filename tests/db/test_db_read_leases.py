@@ -27,6 +27,7 @@ import geraft.opening
 from geraft.core import lease_holders, read_leases
 from geraft.db import Connection
 from geraft.db.adapter.cursor import BATCH_ROWS
+from geraft.db.overlay import OWN_BYTES_MAX, OWN_COMMITS_MAX
 from geraft.pages.commands import MARK, Kind
 from geraft.pages.files.store import PageStore
 from geraft.recovery import recover
@@ -190,6 +191,53 @@ def test_commit_of_another_machine_is_found_without_a_message(worker: Worker) ->
     worker.writer.execute(UPDATE)
     worker.wait_until_stored(NEW)
     assert worker.read() == (NEW, False)
+
+
+def test_query_after_own_commits_needs_neither_a_message_nor_the_page_store(worker: Worker) -> None:
+    other = worker.connect(worker.store, consistency="lease")
+    worker.may_store.clear()
+    for number in range(10, 13):
+        worker.reader.execute("UPDATE t SET v = ?", (number,))
+        assert (worker.read(), value(other), worker.may_store.is_set()) == ((number, False), number, False)
+    worker.writer.execute(UPDATE)
+    assert worker.read() == (NEW, True)
+
+
+def test_own_commits_may_grow_shrink_and_drop_the_database(worker: Worker) -> None:
+    worker.may_store.clear()
+    for script in ("CREATE TABLE big AS SELECT randomblob(20000)", "DROP TABLE big; VACUUM"):
+        worker.reader.executescript(script)
+        other = worker.connect(worker.store, consistency="lease")
+        assert (other.execute("PRAGMA integrity_check").fetchall(), value(other)) == ([("ok",)], OLD)
+    assert not worker.may_store.is_set()
+    worker.may_store.set = lambda: None  # drop() sends a read
+    try:
+        geraft.db.drop(worker.store, worker.name)
+        assert other.execute("SELECT * FROM sqlite_schema").fetchall() == []
+    finally:
+        del worker.may_store.set
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        f"CREATE TABLE big AS SELECT randomblob({OWN_BYTES_MAX})",
+        f"BEGIN; {SELECT}; UPDATE t SET rowid = rowid + 1; COMMIT;" * (OWN_COMMITS_MAX + 1),
+    ],
+    ids=["bytes", "commits"],
+)
+def test_own_commits_are_bounded(worker: Worker, script: str) -> None:
+    worker.may_store.clear()
+    worker.reader.executescript(script)
+    assert worker.read() == (OLD, True)
+
+
+def test_stale_query_does_not_use_an_own_commit(worker: Worker) -> None:
+    """Only its wait for the page store makes such a query notice that a recovery has lost the commit."""
+    worker.may_store.clear()
+    worker.reader.execute(UPDATE)
+    worker.reader = worker.connect(worker.store, consistency="stale")
+    assert worker.read() == (NEW, True)
 
 
 def test_writes_to_a_cache_cause_no_message(worker: Worker, nodes: LinkedNodes) -> None:
@@ -486,7 +534,10 @@ def test_worker_survives_a_recovery_of_its_directory(stack: ExitStack, single: O
     worker.wait_until_local(NEW)
 
 
-def test_worker_survives_a_restore_of_its_directory(stack: ExitStack, single: OpenedNodes, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_own_commit_lost", [False, True])
+def test_worker_survives_a_restore_of_its_directory(
+    stack: ExitStack, single: OpenedNodes, tmp_path: Path, is_own_commit_lost: bool
+) -> None:
     """The restored log is shorter, so it uses the indexes again that the worker has seen."""
 
     def command(*arguments: object) -> None:
@@ -495,8 +546,11 @@ def test_worker_survives_a_restore_of_its_directory(stack: ExitStack, single: Op
 
     worker, address = Worker(stack, single, "n1"), single.members["n1"]
     command("backup", tmp_path / "backup", "--seeds", address)
-    for number in range(10, 30):
-        assert read_after_commit(single, worker, number) == number
+    if is_own_commit_lost:  # which would fit on the restored version
+        worker.reader.execute(UPDATE)
+    else:
+        for number in range(10, 30):
+            assert read_after_commit(single, worker, number) == number
     with killed(single, worker):
         (tmp_path / "n1").rename(tmp_path / "old")
         place = "--id", "n1", "--data-dir", tmp_path / "n1", "--bootstrap", f"n1={address}"

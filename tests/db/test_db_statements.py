@@ -79,7 +79,7 @@ def test_statement_starts_again_on_a_replaced_page_store_unless_it_would_notice(
     connection = connect()
     for sql in ("INSERT INTO t VALUES (2, 0)", "INSERT INTO t SELECT 3, last_insert_rowid()"):
         connection.execute(sql)
-        connection._file._lineage = b"earlier"  # as if the page store were replaced
+        connection._file.lineage = b"earlier"  # as if the page store were replaced
     with pytest.raises(Locked, match="has reset changes"):
         connection.execute("INSERT INTO t SELECT 4, 0 WHERE changes() = 0")
     assert rows(connection) == [(1, 0), (2, 0), (3, 2)]
