@@ -59,8 +59,8 @@ class CacheReader:
         """Call `write`, which sets the items. Keep the value of a single item; several could displace each other."""
         if self._kept is not None and self._has_level and self._has_plain_set and len(items) == 1:
             ((key, value),) = items.items()
-            if type(key) in TEXT and (lease := self._kept.lease_file.read()) is not None:
-                self._kept.set(key, value, checked_ttl(ttl_seconds), lease, write)
+            if type(key) in TEXT:
+                self._kept.set(key, value, checked_ttl(ttl_seconds), write)
                 return
         write()
 

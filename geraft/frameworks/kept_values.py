@@ -80,12 +80,15 @@ class KeptValues:
         """None while the items are being changed, and after an interrupt of that change."""
         self._changing = native_lock()
         self._own_set: _OwnSet | None = None
+        self._last_seen: LeaseRecord | _OwnSet | None = None
+        """A run, and a read index that its log has reached. To read the lease again would slow down each set."""
 
     def find(self, keys: Sequence[str], lease: LeaseRecord) -> Found | None:
         """Answer a read from the kept items; None unless all keys are kept and current.
 
         lease: the node's lease, which the caller has read after the read began.
         """
+        self._last_seen = lease
         validity = self._validity
         if validity is None or lease.run != validity.run or lease.read_index > validity.last_index:
             return self._find_own(keys, lease)
@@ -115,18 +118,17 @@ class KeptValues:
         self.lease_file.count_read()
         return {own.key: own.value}, 0, left_seconds
 
-    def set(self, key: str, value: Any, ttl_seconds: float, lease: LeaseRecord, write: Callable[[], object]) -> None:
+    def set(self, key: str, value: Any, ttl_seconds: float, write: Callable[[], object]) -> None:
         """Call `write`, which sets this key alone, and keep the value for as long as the log has no other new entry.
 
         ttl_seconds: 0 for no limit.
-        lease: the node's lease before the write.
         """
-        sent_at_seconds = wall_clock()
+        before, sent_at_seconds = self._last_seen, wall_clock()
         write()
         # Sites store these two types. They are immutable, so the write need not pay for a copy.
-        if type(value) in (bytes, int) and getsizeof(value) <= ITEM_BYTES_MAX:
-            read_index = lease.read_index + 1
-            self._own_set = _OwnSet(lease.run, read_index, key, value, ttl_seconds or math.inf, sent_at_seconds)
+        if before is not None and type(value) in (bytes, int) and getsizeof(value) <= ITEM_BYTES_MAX:
+            own = _OwnSet(before.run, before.read_index + 1, key, value, ttl_seconds or math.inf, sent_at_seconds)
+            self._own_set = self._last_seen = own
 
     def ask(self, keys: Sequence[str], lease: LeaseRecord, ask: Ask) -> Found:
         """Read the keys with one question, keep their values, and drop the items that have changed."""

@@ -114,9 +114,6 @@ class LeaseHolder:
     def committed(self, keys: Sequence[str]) -> dict[str, Any]:
         return read_answer(self.leader.app.process_read(encode("cache_get", CACHE, list(keys))))
 
-    def _lease(self) -> LeaseRecord:
-        return LeaseRecord(math.inf, self.run, 0, self.holder.index, len(self.log))
-
     def set(self, key: str, value: Any, ttl_seconds: float = 0, meanwhile: Callable[[], object] = bool) -> None:
         """Set the key in the worker. meanwhile: a function that runs between the commit and its answer."""
 
@@ -126,11 +123,11 @@ class LeaseHolder:
             meanwhile()
 
         with patch.object(kept_values, "wall_clock", lambda: self.idle_seconds):
-            self.kept.set(key, value, ttl_seconds, self._lease(), write)
+            self.kept.set(key, value, ttl_seconds, write)
 
     def get(self, keys: Sequence[str]) -> dict[str, Any]:
         """Read the keys in the worker."""
-        lease = self._lease()
+        lease = LeaseRecord(math.inf, self.run, 0, self.holder.index, len(self.log))
         context = copy_context()
         context.run(last_entry_age.set, (self._time, self.idle_seconds))
         with patch.object(kept_values, "wall_clock", lambda: self.idle_seconds):

@@ -58,6 +58,7 @@ def test_kept_bytes_are_bounded() -> None:
 
 def test_own_set_is_read_without_a_question() -> None:
     model = worker_with_items()
+    model.set("c", 3)
     model.set("a", b"new", 60)
     assert (model.get("a"), model.question_count) == ({"a": b"new"}, 0)
     assert (model.get("b"), model.get("a"), model.question_count) == ({"b": 2}, {"a": b"new"}, 1)
@@ -66,7 +67,7 @@ def test_own_set_is_read_without_a_question() -> None:
 
 @pytest.mark.parametrize("value", [[1], bytes(kept_values.ITEM_BYTES_MAX)], ids=["mutable", "large"])
 def test_own_set_of_other_values_is_not_kept(value: Any) -> None:
-    model = LeaseHolder()
+    model = worker_with_items()
     model.set("a", value)
     assert (model.get("a"), model.question_count) == ({"a": value}, 1)
 
@@ -76,20 +77,20 @@ def test_own_set_that_fails_is_not_kept() -> None:
         model.append(UNRELATED)
         raise Refused("the set has no effect")
 
-    model = LeaseHolder()
+    model = worker_with_items()
     with pytest.raises(Refused):
-        model.kept.set("a", 1, 0, model._lease(), refuse)
-    assert model.get("a") == {}
+        model.kept.set("a", 1, 0, refuse)
+    assert model.get("a") == {"a": [1]}
 
 
 def test_rule_37_own_set_is_overtaken_before_its_answer() -> None:
-    model = LeaseHolder()
+    model = worker_with_items()
     model.set("a", 1, meanwhile=lambda: model.write("cache_delete", ["a"]))
     assert model.get("a") == {}
 
 
 def test_rule_37_own_set_is_lost_in_a_restore() -> None:
-    model, restored = LeaseHolder(), LeaseHolder()
+    model, restored = worker_with_items(), worker_with_items()
     model.set("a", 1)
     restored.kept, restored.run = model.kept, model.run + 1
     restored.write("cache_set", {"a": 2})
@@ -97,9 +98,15 @@ def test_rule_37_own_set_is_lost_in_a_restore() -> None:
 
 
 def test_rule_37_own_set_expires_while_its_answer_travels() -> None:
-    model = LeaseHolder()
+    model = worker_with_items()
     model.set("a", 1, 60, meanwhile=lambda: setattr(model, "idle_seconds", 600))
     assert model.get("a") == {}
+
+
+def test_rule_37_own_set_is_overtaken_by_another_thread() -> None:
+    model = worker_with_items()
+    model.set("a", 1, meanwhile=lambda: model.set("a", 2))
+    assert model.get("a") == {"a": 2}
 
 
 CHANGES = {
