@@ -28,6 +28,8 @@ PROGRAMS = {
     "from geraft.kv import put": ["-c", "from geraft.kv import put"],
     "from geraft import Client": ["-c", "from geraft import Client"],
     "from geraft import RaftNode, SqliteStorage": ["-c", "from geraft import RaftNode, SqliteStorage"],
+    "the imports of an attached process": ["-c", "import geraft.opening, geraft.structures.store"],
+    "the imports of a node": ["-c", "import geraft.node.local_route, geraft.opening, geraft.structures.store"],
     "import geraft.cli": ["-c", "import geraft.cli"],
     "geraft --help": ["-m", "geraft", "--help"],
     "geraft kv get --help": ["-m", "geraft", "kv", "get", "--help"],

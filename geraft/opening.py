@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
-import geraft.common.same_release  # noqa: F401
+import geraft.common.same_release
+import geraft.storage
 from geraft.app import AppHandle, RaftApp, handle_class
 from geraft.backups.settings import ContinuousBackup
 from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.names import check_id, checked_addresses, checked_members, is_loopback, join_address, split_address
+from geraft.node.arguments import checked_arguments, place_snapshots
 from geraft.node.opened_node import AppUsed, OpenedNode
 from geraft.node.opener import Opener
 from geraft.node.own_id import own_id
 from geraft.node.raft_node import RaftNode
 from geraft.node.spawning import PREPARATIONS, Launcher, Step, own_launch
 from geraft.node.url_marker import remove_url_marker
+from geraft.node.wrapper_check import warn_about_wrapper
 from geraft.objects.abilities import abilities_of
 from geraft.objects.edit_check import EditCheck
 from geraft.objects.factory import app_from_factory, object_on_node
@@ -29,10 +33,13 @@ from geraft.plugins import STORES, names
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.simple import SimpleRaftApp, to_raft_app
-from geraft.storage import LOG_NAMES, FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
+from geraft.storage import LOG_NAMES, RaftStorage, SqliteStorage
 from geraft.storage.disk import DiskStorage
+from geraft.threads.late_imports import late_import
 from geraft.threads.native import fork_generation
 from geraft.transport.serving.listening_sockets import bind
+
+APP_USED = "a node of this process or its parent already used this app object: pass its class instead"
 
 App = SimpleRaftApp | RaftApp
 Object = TypeVar("Object", bound=ReplicatedObject)
@@ -166,6 +173,10 @@ def open(
             insecure=insecure,
         )
 
+    def check_node(storage: RaftStorage) -> None:
+        apps.check(storage)
+        checked_arguments(id=id, bootstrap=members, join=join, listen=listen, advertise=advertise, secret="", tls=tls)
+
     def make_moved_node(storage: RaftStorage) -> RaftNode | None:
         address = _free_address(storage, founders) if any_port and not (listen or advertise) else ""
         return make_node(storage, address) if address else None
@@ -221,6 +232,8 @@ def open(
         launcher=launcher,
         backup=backup,
         opener=_opener,
+        check_node=check_node,
+        stop_timeout_seconds=(config or Config()).stop_timeout_seconds,
     ).start()
     edit_check.on_opened(node, may_run_node=role != "attach")
     if launcher is not None:
@@ -249,6 +262,9 @@ class _AppSource:
     app_class: the class of the replicated object, or else the class of the app.
     """
 
+    kind: type[ReplicatedObject] | None
+    app_class: type
+
     def __init__(self, given: Any) -> None:
         if isinstance(given, ReplicatedObject):
             raise ConfigError(
@@ -256,6 +272,12 @@ class _AppSource:
                 " or a function that returns the object"
             )
         self._make: Callable[[], Any] | None = None
+        self._unused: App | None = None
+        self._generation = fork_generation()
+        if isinstance(given, type) and given.__module__ == "geraft.structures.store":
+            # This class needs no checks, so only the process that runs the node loads the code of its app.
+            self._make = self.kind = self.app_class = given
+            return
         made = given
         if not isinstance(given, App):
             if not callable(given):
@@ -269,20 +291,38 @@ class _AppSource:
                 raise ConfigError(
                     f"{given!r} must return a ReplicatedObject, SimpleRaftApp or RaftApp, not a {type(made).__name__}"
                 )
-        self.kind: type[ReplicatedObject] | None = getattr(made, "kind", None)
-        self.app_class: type = self.kind or type(made)
-        self._unused: App | None = made
-        self._generation = fork_generation()
+        self.kind = getattr(made, "kind", None)
+        self.app_class = self.kind or type(made)
+        self._unused = made
+
+    def check(self, storage: RaftStorage) -> None:
+        """Raise the errors that a node would raise for the next app, and leave that app unused."""
+        if self._generation != fork_generation():  # the parent has made the checks
+            if self._make is None:
+                raise AppUsed(APP_USED)
+        elif self._unused is not None and type(self._unused).__module__ != "geraft.objects.app":
+            # An ObjectApp always passes, and its adapter would load the code of the databases.
+            app = _as_raft_app(self._unused)
+            place_snapshots(app, storage)
+            warn_about_wrapper(app)
 
     def next(self) -> RaftApp:
         """Return an app that no node has used. Raises AppUsed if only one app object was given, and it was used."""
+        with late_import() if self.kind else nullcontext():  # the app of an object imports its parts
+            return _as_raft_app(self._take())
+
+    def _take(self) -> App:
         app, self._unused = self._unused, None
-        if self._make is not None and (app is None or self._generation != fork_generation()):
+        if app is None or self._generation != fork_generation():
             # an app from before a fork may share files and connections with the parent
-            app = app_from_factory(self._make)
+            app = None if self._make is None else app_from_factory(self._make)
         if app is None:
-            raise AppUsed("a node of this process or its parent already used this app object: pass its class instead")
-        return to_raft_app(app) if isinstance(app, SimpleRaftApp) else app
+            raise AppUsed(APP_USED)
+        return app
+
+
+def _as_raft_app(app: App) -> RaftApp:
+    return to_raft_app(app) if isinstance(app, SimpleRaftApp) else app
 
 
 def _free_address(storage: RaftStorage, founders: Mapping[str, str]) -> str:
@@ -308,10 +348,12 @@ def storage_in(directory: str | os.PathLike[str]) -> DiskStorage:
 
     A store of another kind would begin with an empty log, and so lose the node's votes and acknowledgements.
     """
-    kinds: dict[str, Callable[[str], DiskStorage]] = {"file": FileStorage, "rocksdb": RocksdbStorage}
-    for kind, make in kinds.items():
-        if os.path.exists(path := os.path.join(directory, LOG_NAMES[kind])):
-            return make(path)
+    if os.path.exists(path := os.path.join(directory, LOG_NAMES["file"])):
+        with late_import():
+            return geraft.storage.FileStorage(path)
+    if os.path.exists(path := os.path.join(directory, LOG_NAMES["rocksdb"])):
+        with late_import():
+            return geraft.storage.RocksdbStorage(path)
     path = os.path.join(directory, LOG_NAMES["sqlite"])
     if not os.path.exists(path):
         for kind in names(STORES):

@@ -18,8 +18,8 @@ import pytest
 from click.testing import CliRunner
 
 from geraft import RaftApp, __version__, errors, signals
+from geraft.calls.shared_signals import PROCESS_SIGNALS
 from geraft.cli import VERBS, main
-from geraft.runtime.reports.signal_dispatcher import PROCESS_SIGNALS
 from geraft.testing.ports import free_addresses
 
 ROOT = Path(__file__).resolve().parent.parent

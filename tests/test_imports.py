@@ -80,7 +80,7 @@ def test_client_loads_neither_core_nor_stores_nor_servers() -> None:
 
 @pytest.mark.slow
 def test_a_node_loads_its_own_store_only() -> None:
-    loaded = loaded_by("from geraft import RaftNode, FileStorage")
+    loaded = loaded_by("from geraft import RaftNode, FileStorage; import geraft.node.local_route")
     assert "geraft.storage.file" in loaded
     assert not loaded & {"grpc", "sqlite3", "_sqlite3", "geraft.storage.rocksdb", "rich", "click"}
 

@@ -25,6 +25,13 @@ cluster_view        ClusterView: the members, the leader, and the servers that a
 binding             decides whether a server belongs to the cluster of the client
 """
 
-from geraft.client.client import Client
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from geraft.client.client import Client
 
 __all__ = ["Client"]
+
+if not TYPE_CHECKING:
+    from geraft.common.lazy import lazy_exports
+
+    __getattr__, __dir__ = lazy_exports(globals(), {"geraft.client.client": ["Client"]})

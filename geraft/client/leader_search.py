@@ -29,9 +29,9 @@ from geraft.threads.native import monotonic, native_lock
 from geraft.threads.reentry import sections
 from geraft.threads.runner import Runner
 from geraft.threads.waiters import Waiter, finish, sleep
-from geraft.transport.clients.seeds import shows_leader
 from geraft.transport.protocol.dialer import TURN_SECONDS
 from geraft.transport.protocol.resolver import lookup_failure
+from geraft.transport.protocol.wire import shows_leader
 
 FIRST_PROBE_SECONDS = 0.1
 """Time for which a new client waits for all seeds although one has named a leader. Another seed may answer with a later

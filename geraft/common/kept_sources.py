@@ -26,11 +26,15 @@ class _KeptSource(SourceFileLoader):
 
     def __init__(self, name: str, path: str) -> None:
         super().__init__(name, path)
-        self._source = self.get_data(path)
+        self._source = self._read()
+
+    def _read(self) -> bytes:
+        with open(self.path, "rb", buffering=0) as file:
+            return file.readall()
 
     def is_installed(self) -> bool:
         try:
-            return self.get_data(self.path) == self._source
+            return self._read() == self._source
         except OSError:
             return False
 

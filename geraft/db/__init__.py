@@ -6,6 +6,7 @@
 SQL runs in the caller's process. The log replicates the database pages (blocks of the SQLite file) that a transaction
 has changed. The internal package geraft.pages stores them on the nodes.
 
+connecting  connect, and the other names that are imported at their first use
 connection  Connection: transactions, and what happens after an exception
 state       the states of a connection, with their transitions
 restarts    starts a statement again without a trace of the first attempt
@@ -42,7 +43,8 @@ table_races     create_all() in several processes at once
 from __future__ import annotations
 
 import sqlite3.dbapi2
-from typing import Any
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 try:
     import apsw
@@ -50,11 +52,21 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError("geraft.db needs APSW: install geraft with the extra `db`", name="apsw") from error
 
 from geraft.calls.web_requests import begin_request, end_request
-from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, Cursor, Row
-from geraft.db.connection import Connection
 from geraft.db.errors import ClusterError, CommitUnknown, Full, Locked, TransactionAborted, Unavailable
-from geraft.db.files import drop, export_file, import_file
-from geraft.db.migrations import migration_lock
+from geraft.threads.late_imports import late_import
+
+if TYPE_CHECKING:
+    from geraft.db.connecting import (
+        LEGACY_TRANSACTION_CONTROL,
+        Connection,
+        Cursor,
+        Row,
+        connect,
+        drop,
+        export_file,
+        import_file,
+        migration_lock,
+    )
 
 __all__ = [
     "LEGACY_TRANSACTION_CONTROL",
@@ -80,33 +92,17 @@ sqlite_version = apsw.sqlite_lib_version()
 sqlite_version_info = tuple(map(int, sqlite_version.split(".")))
 
 
-def connect(store: Any, name: str = "default", *, factory: type[Connection] = Connection, **options: Any) -> Connection:
-    """Open a connection to the database of this name. A new database is empty. This call does not contact the
-    cluster.
-
-    store: the result of geraft.open(directory, Structures), or its node.
-    name: the name of the database, 1 to 64 ASCII letters, digits, _ or -.
-    timeout: how many seconds a transaction waits for its turn to write; 30 by default.
-    consistency: how current reads are (docs/consistency.md). With "linearizable" (the default), a read sees every
-    commit that was acknowledged before the read began. "lease" gives the same guarantee, usually without a network
-    round trip, as long as clocks drift by less than Config.clock_drift_max. With "request", a read sees the commits
-    that were acknowledged before the current web request began (see begin_request). With "stale", a read sees this
-    machine's copy, and contacts no other process. Each read sees the commits of its own process.
-    idle_seconds: a transaction is aborted if it runs no statement for this number of seconds; 60 by default, None for
-    no limit.
-    overlap: with True, a write transaction begins as soon as the previous commit is in the leader's log, before a
-    majority has stored that commit. So the transaction may read rows that a crash then discards. In that case its
-    COMMIT or ROLLBACK raises TransactionAborted.
-    detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: the same as in
-    sqlite3.connect.
-
-    Raises ConfigError for invalid arguments. Statements raise the errors of sqlite3 and of geraft.db.errors.
-    """
-    return factory(store, name, **options)
-
-
 def __getattr__(name: str) -> Any:
-    """Look up all other names in the sqlite3 module: its exceptions, constants and remaining functions."""
+    """Import the names that need the client. Look up all other names in the sqlite3 module: its exceptions, constants
+    and remaining functions."""
+    if name in __all__ or name == "adapter":
+        with late_import():
+            value = globals()[name] = getattr(import_module("geraft.db.connecting"), name)
+        return value
     if name.startswith("_") or not hasattr(sqlite3.dbapi2, name):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(sqlite3.dbapi2, name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

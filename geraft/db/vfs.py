@@ -315,7 +315,8 @@ class DatabaseFile(_VirtualFile):
 
     def xUnlock(self, level: int) -> None:
         # A writer keeps its version: SQLite also unlocks between reading the schema and running a statement.
-        if level == apsw.SQLITE_LOCK_NONE and self.written is None:
+        # SQLITE_LOCK_NONE is 0. At its exit, Python may clear this module before it frees an idle connection.
+        if level == 0 and self.written is None:
             self.release_version()
 
     def xRead(self, amount: int, offset: int) -> bytes:

@@ -11,8 +11,6 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from geraft.frameworks.kept_values import Found, KeptValues
-from geraft.node.lease_path import lease_path_of
-from geraft.node.sole_voter_reader import SoleVoterReader
 from geraft.objects.calls import CLUSTER_LEVEL, pack_method_check, read_answer
 from geraft.storage.lease_file import LeaseFileReader
 from geraft.structures import Structures
@@ -32,6 +30,9 @@ class CacheReader:
     def __init__(self, store: Structures, name: str) -> None:
         self._store = store
         self._name = name
+        from geraft.node.lease_path import lease_path_of  # it loads the client, which a check of settings does not need
+        from geraft.node.sole_voter_reader import SoleVoterReader
+
         kind = type(store)
         has_look_up = hasattr(kind, "_geraft_cache_look_up") and is_built_in(kind.cache_get.function)
         self._link = link = store._geraft_link_or_none() if has_look_up else None

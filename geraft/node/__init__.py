@@ -1,6 +1,7 @@
 """Internal. The node, whose classes users import from geraft, and how the processes of a machine share it.
 
 raft_node        RaftNode: one server of a cluster
+arguments        the checks of its arguments, which need no node
 raft_host        RaftHost: the nodes of many groups in one process
 node_methods     what RaftNode and OpenedNode have in common beyond the calls of client/cluster_methods.py
 local_route      the route of calls to a node in this process

@@ -20,10 +20,9 @@ from geraft.calls.pending import send_before_stop
 from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
-from geraft.common.kept_sources import keep_sources
 from geraft.common.logs import Logger
+from geraft.common.this_process import is_shell_or_command
 from geraft.common.time_limits import time_limits
-from geraft.core.events import ProcessStopping
 from geraft.errors import (
     AddressInUse,
     ConfigError,
@@ -51,7 +50,7 @@ from geraft.runtime.reports.status import NodeStatus
 from geraft.security.tls import Tls
 from geraft.storage.disk import DiskStorage
 from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
-from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of, take_claim
+from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of, is_held, take_claim
 from geraft.threads.backends import ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
 from geraft.threads.process_exit import prepare_exit
@@ -160,6 +159,8 @@ class OpenedNode(NodeMethods):
         launcher: Launcher | None = None,
         backup: ContinuousBackup | None = None,
         opener: Opener | None = None,
+        check_node: Callable[[DiskStorage], object] | None = None,
+        stop_timeout_seconds: float = 0.0,
     ) -> None:
         """Create the object without starting the node.
 
@@ -173,6 +174,8 @@ class OpenedNode(NodeMethods):
         launcher: an object that starts the node in a separate process. It is used whenever this process would otherwise
         run the node itself.
         opener: the origin of the settings, if they are those of a site.
+        check_node: a function that raises the errors of make_node, but does not load the code of a node.
+        stop_timeout_seconds: the time for which the last user of a node process waits for that process.
 
         The other arguments are the same as for geraft.open.
         """
@@ -185,6 +188,8 @@ class OpenedNode(NodeMethods):
         """A store object that only provides the paths of the store. It is never opened."""
         self._make_storage = make_storage
         self._make_node = make_node
+        self._check_node = check_node or make_node
+        self._stop_timeout_seconds = stop_timeout_seconds
         self._make_moved_node = make_moved_node
         self._addresses = tuple(address for address in addresses if not address.endswith(":0"))
         self._role = role
@@ -317,28 +322,29 @@ class OpenedNode(NodeMethods):
     def _open(self) -> _NodeAccess:
         """Run the node if no other process does, else attach to that process."""
         self._check_not_stopped()
-        keep_sources()
         prepare_exit()
         deadline = monotonic() + self.timeout_seconds
         storage = self._storage
         node = None
+        may_own = False
         nobody: GeraftError = NodeStopped(f"no process runs the node of {storage.path}")
         if self._role != "attach":
             load_plugins_once()  # here, so that a later takeover does not wait for it
             try:
-                node = self.make_node()  # checks the arguments before anything is written
+                node = self._prepare_node()
+                may_own = True
             except AppUsed as error:
                 if self._role == "own":
                     raise
                 nobody = error  # in a forked child, whose parent has used the app
         while True:
-            if node is not None:
+            if may_own:
                 try:
                     storage.claim()
                 except StorageLocked as error:
                     nobody = error
                 except NodeForked as error:
-                    nobody, node = error, None
+                    nobody, node, may_own = error, None, False
                 else:
                     seconds = max(deadline - monotonic(), 0.0)
                     if self._launcher is None:
@@ -347,12 +353,22 @@ class OpenedNode(NodeMethods):
                 if self._role == "own":
                     raise nobody
             if self.seeds():
-                return self._attach(node, nobody)
+                return self._attach(node, nobody, may_own=may_own)
             if monotonic() >= deadline:
                 raise nobody
             sleep(POLL_SECONDS)
 
-    def _attach(self, node: RaftNode | None, locked: Exception) -> _NodeAccess:
+    def _prepare_node(self) -> RaftNode | None:
+        """Check the arguments before anything is written. Return the node, unless this process is unlikely to run it.
+
+        An attached service creates its node in advance, so that a takeover does not wait for imports.
+        """
+        if self._launcher is not None or (is_shell_or_command() and is_held(self.lock_path)):
+            self._check_node(self._make_storage())
+            return None
+        return self.make_node()
+
+    def _attach(self, node: RaftNode | None, locked: Exception, *, may_own: bool) -> _NodeAccess:
         if getattr(locked, "holder", 0) == os.getppid() != 0 and self._generation == fork_generation():
             log.warning(
                 "%s already runs in the parent process %d, which now serves both, with the app that it has loaded."
@@ -372,7 +388,7 @@ class OpenedNode(NodeMethods):
         except BaseException:
             client.close()
             raise
-        access = _NodeAccess(self, node).attach(client, threads)
+        access = _NodeAccess(self, node).attach(client, threads, may_own=may_own)
         if self._misses_backup(found) and self._misses_backup(self._status_of_owner(client)):  # despite a hand-over
             log.error(
                 "the settings name a backup that node %s does not make, because process %s runs the node with other"
@@ -454,7 +470,7 @@ class _NodeAccess(RouteSlot):
     def __init__(self, opened: OpenedNode, node: RaftNode | None) -> None:
         """Create an access object that neither runs the node nor is attached yet.
 
-        node: the RaftNode to start if this process becomes the owner.
+        node: the RaftNode to start if this process becomes the owner; None to create it only then.
         """
         self._opened = opened
         self._unstarted_node = node
@@ -464,6 +480,7 @@ class _NodeAccess(RouteSlot):
         self.client: Client | None = None
         self._attached_route: DirectoryRoute | None = None
         self._stopped = False
+        self._may_own = False
         self._is_candidate = False
         self._watching = native_lock()
         """Locked until the node stops. Releasing it wakes the watching thread."""
@@ -601,8 +618,10 @@ class _NodeAccess(RouteSlot):
 
         successor: the node to start if this process becomes the owner again.
         """
+        from geraft.core.events import ProcessStopping  # the running node has loaded it
+
         client = self.client or self._opened.make_client()
-        self.attach(client, self.threads)
+        self.attach(client, self.threads, may_own=False)
         sleep(GRACE_SECONDS)
         parts = node._runtime.parts
         if not parts.raft.peer_ids:  # with other members, the transfer of leadership lets the writes in the log end
@@ -624,18 +643,20 @@ class _NodeAccess(RouteSlot):
         if self._opened._launcher is not None:
             leaving_at_exit.add(self)
 
-    def attach(self, client: Client, threads: ThreadBackend | None) -> Self:
+    def attach(self, client: Client, threads: ThreadBackend | None, *, may_own: bool) -> Self:
         """Route calls through the client, and wait for a chance to take the node over.
 
         threads: the backend on which signals are delivered and the takeover runs.
+        may_own: whether this process becomes a candidate for the takeover now.
         """
         route = self._attached_route = DirectoryRoute(client, self._opened._storage, self._opened.id)
         self.client, self.route, self.running_node = client, route, None
         self.attached_at = time.time()
+        self._may_own = may_own
         if threads is not None:
             self.threads = threads
             self._listener = SignalListener(self._opened, partial(_ask_signals, route), self._is_attached, threads)
-            if self._unstarted_node is not None:
+            if may_own:
                 self._become_candidate()
                 self.candidacy.ask_if_preferred(min(time_limits.local_hand_over_seconds, self._opened.timeout_seconds))
         return self
@@ -677,9 +698,9 @@ class _NodeAccess(RouteSlot):
         cancel_takeover(self._opened.lock_path, self)
         self.candidacy.withdraw()
         leaving_at_exit.discard(self)
-        if self._opened._launcher is not None and self._unstarted_node is not None:
+        if self._opened._launcher is not None and self._may_own:
             if timeout_seconds is None:
-                timeout_seconds = self._unstarted_node.config.stop_timeout_seconds
+                timeout_seconds = self._opened._stop_timeout_seconds
             wait_until_saved(self._opened._storage, timeout_seconds)
 
     def stop(self, timeout_seconds: float | None) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from geraft.errors import ConfigError
 from geraft.names import checked_address, checked_members, is_loopback, split_address
-from geraft.storage import LOG_NAMES, SqliteStorage
+from geraft.storage.peeking import LOG_NAMES, peek_node_id
 from geraft.transport.serving.listening_sockets import is_of_this_machine
 
 
@@ -27,7 +27,7 @@ def own_id(
     Changes no data. May block for DNS queries. Raises ConfigError if no id is found; its message advises the user to
     set the option named by `setting`.
     """
-    stored = SqliteStorage(os.path.join(directory, LOG_NAMES["sqlite"])).peek_node_id() if directory else ""
+    stored = peek_node_id(os.path.join(directory, LOG_NAMES["sqlite"])) if directory else ""
     if stored and (members is None or stored not in members or len(members) == 1):
         return stored
     if members is None:

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from html import escape
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.plugins import PAGES, find, names
-from geraft.transport.serving.http_server import WsgiApplication
+
+if TYPE_CHECKING:
+    from geraft.transport.serving.http_server import WsgiApplication
 
 log = Logger(__name__)
 

@@ -1,4 +1,7 @@
-"""RaftNode: one server of a cluster, running in this process."""
+"""RaftNode: one server of a cluster, running in this process.
+
+Processes without a node import this class too, so only its constructor loads the core and the runtime.
+"""
 
 from __future__ import annotations
 
@@ -13,46 +16,31 @@ from geraft.calls.pending import send_before_stop
 from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import Route, RouteSlot
-from geraft.common.kept_sources import keep_sources
 from geraft.common.logs import Logger
+from geraft.common.phases import Phase
 from geraft.common.time_limits import CALL_SECONDS, call_limit
 from geraft.config import Config
 from geraft.errors import ConfigError, OutcomeUnknown, StorageLocked
-from geraft.names import (
-    WILDCARD_HOSTS,
-    check_id,
-    check_text,
-    checked_address,
-    checked_addresses,
-    checked_dial,
-    checked_member_address,
-    checked_members,
-    split_address,
-)
+from geraft.node.arguments import checked_arguments, place_snapshots
 from geraft.node.attached_routes import ParentRoute
 from geraft.node.directory_client import node_client
-from geraft.node.local_route import LocalRoute
 from geraft.node.node_methods import NodeMethods
 from geraft.node.plugin_pages import Pages
 from geraft.node.wrapper_check import warn_about_wrapper
 from geraft.plugins import load_plugins_once
-from geraft.runtime.node_runtime import NodeRuntime
-from geraft.runtime.snapshots.last_snapshot import make_snapshot_before_kill
-from geraft.runtime.startup.lifecycle import Phase
-from geraft.runtime.startup.settings import NodeSpec
-from geraft.runtime.startup.shared_runtime import SharedRuntime
-from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
 from geraft.threads.forked_greenlets import call_in_this_process
+from geraft.threads.late_imports import late_import
 from geraft.threads.native import monotonic
 from geraft.threads.process_exit import ExitStep, exit_steps, prepare_exit
 from geraft.threads.waiters import check_timeout
 from geraft.transport.clients.audit_log import describe_tuning
-from geraft.transport.serving.server import HostedHandler
 
 if TYPE_CHECKING:
     import grpc
+
+    from geraft.runtime.startup.shared_runtime import SharedRuntime
 
 log = Logger(__name__)
 
@@ -132,28 +120,20 @@ class RaftNode(NodeMethods):
             raise ConfigError("storage must be a RaftStorage, for example SqliteStorage(path)")
         if config is not None and not isinstance(config, Config):
             raise ConfigError(f"config must be a Config, as Config(trailing_entries=1000), not {config!r}")
-        app.keep_beside(storage.snapshots_path)
-        storage.keep_for_itself(app.snapshots_directory)
-        if storage.durable and not app.durable_snapshots:
-            raise ConfigError(
-                "the log is on disk but the snapshots are in memory, so a restart would lose the state: use"
-                " to_raft_app(app), which stores snapshots beside the log, or pass it a FileRepository(directory)"
-            )
-        check_id(id)
-        check_text(cluster_name, "cluster_name")
-        if bootstrap is not None:
-            bootstrap = checked_members(bootstrap)
-        if listen:
-            listen = checked_address(listen, "listen")
-        if advertise:
-            advertise = checked_member_address(advertise, "advertise")
-        seeds = _seeds(join, bootstrap, listen, advertise)
-        dial = checked_dial(dial)
-        tls = credentials_from(tls, secret, id)
-        if tls is not None:
-            tls.check_member(id)
+        place_snapshots(app, storage)
+        checked = checked_arguments(
+            id=id,
+            listen=listen,
+            bootstrap=bootstrap,
+            cluster_name=cluster_name,
+            join=join,
+            advertise=advertise,
+            dial=dial,
+            secret=secret,
+            tls=tls,
+        )
         super().__init__()
-        self._tls = tls
+        self._tls = checked["tls"]
         self._before_stop: Callable[[float], None] | None = None
         """A function that stop() calls first, with half of its time limit."""
         self._save_backup: Callable[[float], None] | None = None
@@ -164,24 +144,17 @@ class RaftNode(NodeMethods):
         """The node's group in a RaftHost; "" for a node with its own server."""
         self.pages = Pages(self)
         """WSGI application with the plugin pages, served on the port of the node."""
-        spec = NodeSpec(
-            id=id,
-            listen=listen,
-            bootstrap=dict(bootstrap) if bootstrap is not None else None,
-            cluster_name=cluster_name,
-            join=tuple(seeds),
-            learner=learner,
-            advertise=advertise,
-            dial=dict(dial or {}),
-            group=group,
-            tls=tls,
-            insecure=insecure,
-        )
         warn_about_wrapper(app)
+        with late_import():
+            from geraft.node.local_route import LocalRoute
+            from geraft.runtime.node_runtime import NodeRuntime
+            from geraft.runtime.startup.settings import NodeSpec
+            from geraft.transport.serving.server import HostedHandler
+
         self._runtime = NodeRuntime(
             app,
             storage,
-            spec,
+            NodeSpec(**checked, learner=learner, group=group, insecure=insecure),
             config if config is not None else Config(),
             sender=self,
             pages=self.pages,
@@ -214,7 +187,6 @@ class RaftNode(NodeMethods):
         started. That loop does not exit even if it has no other work.
         """
         check_timeout(timeout_seconds)
-        keep_sources()
         load_plugins_once()
         try:
             self._runtime.start(timeout_seconds)
@@ -388,6 +360,8 @@ _running: weakref.WeakSet[RaftNode] = weakref.WeakSet()
 
 def prepare_nodes_for_kill(*, transfers_leadership: bool) -> None:
     """Let the nodes of this process do what their stop would do, within its time limit. They go on running."""
+    from geraft.runtime.snapshots.last_snapshot import make_snapshot_before_kill
+
     for node in list(_running):
         deadline = monotonic() + node.config.stop_timeout_seconds
         if node._save_backup is not None:
@@ -406,20 +380,3 @@ def _stop_running() -> None:
 
 
 exit_steps[ExitStep.STOP_NODES] = _stop_running
-
-
-def _seeds(
-    join: Iterable[str] | None, bootstrap: Mapping[str, str] | None, listen: str, advertise: str
-) -> tuple[str, ...]:
-    if join is None:
-        return ()
-    seeds = checked_addresses(join, "join address")
-    if not seeds:
-        raise ConfigError("join is empty: pass the address of at least one member of the cluster")
-    if bootstrap is not None:
-        raise ConfigError("bootstrap founds a cluster and join enters one: pass only one of them")
-    reached = advertise or listen
-    if not reached or split_address(reached)[0] in WILDCARD_HOSTS:
-        wrong = f", not {reached}" if reached else ""
-        raise ConfigError(f"join needs advertise or listen, an address at which other members reach this node{wrong}")
-    return seeds

@@ -7,12 +7,12 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
+from geraft.calls.shared_signals import LIST_RECEIVERS, NODE_PROCESS_SIGNALS
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped
 from geraft.node.candidates import read_candidates
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.receiver_names import receiver_names
-from geraft.runtime.reports.signal_dispatcher import LIST_RECEIVERS, NODE_PROCESS_SIGNALS
 from geraft.storage.disk import DiskStorage
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_generation, monotonic, native_lock

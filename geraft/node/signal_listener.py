@@ -12,11 +12,11 @@ from weakref import ref
 from blinker import Signal
 
 from geraft import signals
+from geraft.calls.shared_signals import SHARED_SIGNALS
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped, NothingHappened
 from geraft.node.receiver_check import ReceiverCheck
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.reports.signal_dispatcher import SHARED_SIGNALS
 from geraft.runtime.reports.standing_signals import STATE_SIGNALS, StandingSignal
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_generation, native_lock

@@ -9,6 +9,7 @@ The node process lives as long as one of its users does (process_users.py).
 from __future__ import annotations
 
 import atexit
+import gc
 import hashlib
 import io
 import logging
@@ -30,7 +31,6 @@ from geraft.files import open_file, unpatched
 from geraft.node.candidates import read_candidates
 from geraft.node.gunicorn_master import GunicornMaster, find_worker, is_gunicorn_worker, known_master
 from geraft.node.process_users import LINGER_SECONDS, Users, file_status
-from geraft.node.raft_node import prepare_nodes_for_kill
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import FileLock, inherit_lock, is_held
 from geraft.threads.native import monotonic
@@ -160,6 +160,14 @@ def serve(lock_path: str, digest: str, master: GunicornMaster | None = None, may
 
     may_be_reloaded: whether the end of the last user may be a reload, which is no reason to transfer leadership.
     """
+    # These imports create many lasting objects and almost no garbage. The runtime comes first, because raft_node reads
+    # the sources of all modules that are not loaded yet.
+    gc.disable()
+    import geraft.node.local_route  # noqa: F401
+    from geraft.node.raft_node import prepare_nodes_for_kill
+
+    gc.freeze()
+    gc.enable()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
     started_at, lock_inode = time.time(), os.fstat(LOCK_DESCRIPTOR).st_ino
     inherit_lock(lock_path, LOCK_DESCRIPTOR)

@@ -17,6 +17,7 @@ file_systems.py           the kinds of fsspec file systems, and atomic uploads t
 
 disk.py            the common part of all stores on disk, also after a failed write
 node_files.py      the names of the files of a store and a data directory; no command may write its output to them
+peeking.py         the names of the stores, and the id of a node, without the code of the stores
 ownership.py       keeps a store usable for its owner while root or another user has it open
 store_lock.py      lock files and claims: one process per store
 identity_file.py   a copy of a store's identity, for other processes

@@ -15,9 +15,7 @@ from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageError
-
-LOG_NAMES = {"sqlite": "log.db", "file": "log", "rocksdb": "log.rocksdb"}
-"""Name of each kind of log in a node's data directory."""
+from geraft.storage.peeking import LOG_NAMES as LOG_NAMES
 
 
 class Identity(NamedTuple):

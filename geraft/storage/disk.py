@@ -18,6 +18,7 @@ from geraft.files import NO_DESCRIPTOR
 from geraft.storage.base import Identity, RaftStorage, StoredState
 from geraft.storage.identity_file import copy_identity
 from geraft.storage.ownership import check_usable, keep_owner, return_files_to_owner
+from geraft.storage.peeking import opened_by_parents
 from geraft.storage.store_lock import FileLock, claim, lock_directory, lock_ignoring_claims, lock_store
 
 log = Logger(__name__)
@@ -192,7 +193,7 @@ class DiskStorage(RaftStorage):
     def was_open_in_parent(self) -> bool:
         """Whether the log store was open when this process was forked. If so, SQLite or RocksDB can't open it in this
         process."""
-        return self.path in _opened_by_parents
+        return self.path in opened_by_parents
 
     def announce(self, address: str) -> None:
         self._address = address
@@ -363,14 +364,10 @@ never_closed_in_child: list[object] = []
 """Connections and databases that a forked child must never close, because that would change the files of its parent."""
 
 
-_opened_by_parents: set[str] = set()
-"""Paths of stores that were open when this process was forked. SQLite and RocksDB consider them open here as well."""
-
-
 def _release_after_fork() -> None:
     for store in list(_open_stores):
         store.let_go_after_fork()
-        _opened_by_parents.add(store.path)
+        opened_by_parents.add(store.path)
     _open_stores.clear()
 
 

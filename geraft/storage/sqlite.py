@@ -70,6 +70,7 @@ from geraft.replicated.encoding import (
 from geraft.storage.base import Identity, StoredState, TermStart
 from geraft.storage.disk import DiskStorage, never_closed_in_child
 from geraft.storage.formats import check_format, contain_level_entry, follows_level_entry
+from geraft.storage.peeking import peek_node_id
 from geraft.storage.sqlite_file import (
     BUSY_TIMEOUT_SECONDS,
     PAGE_BYTES,
@@ -225,13 +226,7 @@ class SqliteStorage(DiskStorage):
         Works while another process has the log store open. It reads the file like an external SQL tool, without the
         checks of open().
         """
-        if self.was_open_in_parent:
-            return ""
-        try:
-            with contextlib.closing(self._connect("ro")) as reader:
-                return next((str(id) for (id,) in reader.execute("SELECT node_id FROM meta").fetchall()), "")
-        except sqlite3.Error:
-            return ""
+        return peek_node_id(self.path)
 
     # RaftStorage -----------------------------------------------------------------------------------------------------
 

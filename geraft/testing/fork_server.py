@@ -34,7 +34,7 @@ from typing import IO
 from geraft.common.time_limits import time_limits
 
 MODULES = (
-    *("geraft.cli.serve", "geraft.node.raft_node", "geraft.kv.app", "geraft.objects"),
+    *("geraft.cli.serve", "geraft.node.raft_node", "geraft.node.local_route", "geraft.kv.app", "geraft.objects"),
     *("geraft.storage.sqlite", "geraft.storage.file", "geraft.storage.memory"),
     *("grpc._server", "sqlite_utils", "encodings.idna"),  # modules that those above import late
 )

@@ -25,6 +25,7 @@ stacks.py           reads the stack of another thread
 signal_handlers.py  recognises interrupts, the exceptions of signal handlers, and has the rules for them
 reentry.py          keeps the call of a signal handler from waiting for the call that it has interrupted
 per_process.py      an object that each process creates for itself
+late_imports.py     guards the import of the client or the node at its first use
 process_exit.py     the orderly stop at the end of a process
 gunicorn.py         keeps the hub of gunicorn's master running
 uwsgi.py            checks and workarounds for uWSGI

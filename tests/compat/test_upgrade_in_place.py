@@ -186,6 +186,29 @@ def test_present_site_opens_its_node_while_no_files_are_installed(tmp_path: Path
     assert run_upgraded(f"{DJANGO}install()\nstore().node.wait_for_leader(60){FIRST_USES}", tmp_path, ROOT, tmp_path)
 
 
+def test_present_command_takes_over_the_node_while_no_files_are_installed(tmp_path: Path) -> None:
+    program = f"""
+import time
+sys.argv = ["manage.py", "report"]
+{DJANGO}
+reader, writer = os.pipe()
+if not (owner := os.fork()):
+    store()
+    os.write(writer, b"!")
+    time.sleep(60)
+    os._exit(0)
+os.read(reader, 1)
+store().dict("d")["key"] = 7
+was_loaded = "geraft.core.raft" in sys.modules
+install()
+os.kill(owner, 9)
+while not store().node.running:
+    time.sleep(0.02)
+print(was_loaded, store().dict("d")["key"])
+"""
+    assert run_upgraded(program, tmp_path, ROOT, tmp_path) == "False 7"
+
+
 def test_later_worker_of_a_master_imports_no_changed_file(tmp_path: Path) -> None:
     later = shutil.copytree(ROOT / "geraft" / "common", tmp_path / "later" / "geraft" / "common")
     (later / "versions.py").write_text("__version__ = 'later'")

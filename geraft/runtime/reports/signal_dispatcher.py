@@ -16,9 +16,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from blinker import NamedSignal, Signal
+from blinker import Signal
 
 from geraft import signals
+from geraft.calls.shared_signals import LIST_RECEIVERS, NODE_PROCESS_SIGNALS, SHARED_SIGNALS
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
@@ -436,31 +437,6 @@ def _name(receiver: Any) -> str:
     return f"{getattr(receiver, '__module__', '')}.{name}"
 
 
-PROCESS_SIGNALS = frozenset(
-    {
-        signals.node_started,
-        signals.node_stopping,
-        signals.node_stopped,
-        signals.hub_stalled,
-        signals.leader_confirmed,
-        signals.leader_lost,
-        signals.lease_lost,
-        signals.write_traced,
-    }
-)
-"""Signals that are not passed on to attached processes.
-
-They concern only the process that runs the node, or start work that only one process may do.
-"""
-NODE_PROCESS_SIGNALS = PROCESS_SIGNALS - {signals.lease_lost}
-"""Signals that no process gets unless it runs the node."""
-LIST_RECEIVERS = 2**64 - 1
-"""A number that no signal has. A read after it returns the names of the receivers of each of NODE_PROCESS_SIGNALS."""
-SHARED_SIGNALS: dict[str, Signal] = {
-    name: signal
-    for name, signal in vars(signals).items()
-    if isinstance(signal, NamedSignal) and signal not in PROCESS_SIGNALS
-}
 KEPT_MAX = 1_000
 WANTED_SECONDS = 30.0
 """How long after the last read() the buffer keeps recording signals for the reader's next call. STATE_SIGNALS are

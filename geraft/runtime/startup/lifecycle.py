@@ -41,7 +41,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from enum import Enum
 from functools import partial
 from typing import Any, Protocol
 
@@ -51,6 +50,7 @@ from gevent.event import Event as GeventEvent
 from geraft import signals
 from geraft.calls.requests import TransferRequest
 from geraft.common.logs import Logger
+from geraft.common.phases import Phase as Phase
 from geraft.common.time_limits import time_limits
 from geraft.core import leaving, read_leases
 from geraft.core.effects import Role
@@ -81,18 +81,6 @@ HANG_MESSAGES = {
 }
 """The log message for each worker thread that does not end in time when the node stops, by component name (step 5
 of its end)."""
-
-
-class Phase(Enum):
-    """The phases that a node goes through, once and in this order. Each value is text that follows "node n1" in a
-    message."""
-
-    NEW = "was not started"
-    STARTING = "is starting"
-    RUNNING = "runs"
-    STOPPING = "is stopping"
-    STOPPED = "was stopped"
-    FAILED = "failed"
 
 
 class NodeHub(Protocol):

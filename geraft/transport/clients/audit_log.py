@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from geraft.calls.requests import AdminRequest, MembershipRequest, TransferRequest
 from geraft.core.membership import AddServer, DemoteServer, PromoteServer, RemoveServer
@@ -12,8 +13,10 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.rights import AccessRule, checked_rule
 from geraft.transport.protocol.rpcs import Context
 from geraft.transport.protocol.wire import BadMessage
-from geraft.transport.services import Services
 from geraft.transport.serving.authorization import Authorizer
+
+if TYPE_CHECKING:
+    from geraft.transport.services import Services
 
 ON_BEHALF_OF_KEY = "geraft-for-bin"
 """Metadata key for the description of a user on whose behalf a member makes an RPC, for example from its web page."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby, starmap
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from geraft.app import LogTime
 from geraft.calls.requests import timeout_in_ms
@@ -21,9 +21,11 @@ from geraft.security.identity import SecurityRole, TlsIdentity
 from geraft.transport.protocol import failures, wire
 from geraft.transport.protocol.rpcs import Context, limited_by_deadline
 from geraft.transport.protocol.wire import BadMessage
-from geraft.transport.services import Services
 from geraft.transport.serving.authorization import Authorizer, client_for_key_rules
 from geraft.transport.serving.limits import BUDGET_EXHAUSTED, CALL_BYTES
+
+if TYPE_CHECKING:
+    from geraft.transport.services import Services
 
 WAIT_SECONDS_MAX = 30.0
 """Longest time that one request waits for new entries."""

@@ -171,14 +171,3 @@ def _standing_in(reply: pb.ClusterInfoRep, has_other_name: bool) -> Standing:
         commit_index=reply.commit_index,
         seeks_partner=reply.seeks_partner,
     )
-
-
-def shows_leader(answer: pb.ClusterInfoRep) -> bool:
-    """Return whether the answer shows that the server's cluster has a leader.
-
-    A learner's answer does not count. A voter stops reporting a silent leader when it starts an election, but a learner
-    reports its last leader for ever. Before release 0.3.0 an answer does not identify the answering node, so any leader
-    in such an answer counts.
-    """
-    voter_ids = [voter.id for voter in answer.configuration.voters]
-    return bool(answer.leader_id) and answer.node_id in ("", answer.leader_id, *voter_ids)

@@ -8,6 +8,7 @@
     store().dict("accounts")["ann"] = 500
 
 opened      store: the object that the site's processes share, opened at its first use in each of them
+serving     whether this process has begun a request
 conf        the setting GERAFT
 checks      errors in the settings, for manage.py check
 options     wrong options of caches and task backends, which stop the site at its start
@@ -27,6 +28,17 @@ management  manage.py geraft, manage.py geraft_worker, manage.py geraft_import_m
 """
 
 import geraft.common.same_release as _same_release  # noqa: F401
-from geraft_django.opened import store
+from geraft.threads.late_imports import late_import as _late_import
+from geraft_django import serving as _serving  # noqa: F401
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from geraft_django.opened import store
 
 __all__ = ["store"]
+
+if not TYPE_CHECKING:
+    from geraft.common.lazy import lazy_exports
+
+    _load, __dir__ = lazy_exports(globals(), {"geraft_django.opened": ["store"]})
+    __getattr__ = _late_import()(_load)

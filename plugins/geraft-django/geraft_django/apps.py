@@ -13,6 +13,7 @@ from django.db import connections
 from django.urls import get_resolver
 
 from geraft.common.logs import Logger
+from geraft.frameworks.preloading import preload
 from geraft.node.web_servers import open_with_web_server
 from geraft.settings.misspelt import warn_of_misspelt_variables
 from geraft.settings.url_sites import LOADED_SITES
@@ -40,9 +41,13 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
         from geraft_django.options import check_backend_options
 
         check_backend_options()
+        modules = ["geraft_django.opened"]
         for alias in database_entries():
             with suppress(ImproperlyConfigured):  # the checks or the first use report it
                 connections[alias]  # loads the backend, which guards NAME and `migrate`
+                modules.append("geraft_django.db.pool")
+        for site in conf.loaded_sites():
+            preload(site.role, modules)
         register(check_settings, "geraft")
         register(check_deployment, "geraft", deploy=True)
         setting_changed.connect(_setting_changed, dispatch_uid=__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
@@ -20,6 +20,7 @@ from django.views import static
 
 from geraft.backups.settings import ContinuousBackup
 from geraft.errors import ConfigError, GeraftError
+from geraft.node.arguments import checked_arguments
 from geraft.sites import OWN_WRITES, PER_REQUEST, SETTING_NAMES, Site, SiteSettings, read_setting
 from geraft_django import conf
 from geraft_django.db import options
@@ -68,43 +69,44 @@ def check_deployment(app_configs: Any, **_: Any) -> list[CheckMessage]:
 
 
 def _node(given: SiteSettings) -> Iterator[CheckMessage]:
-    """Yield the errors in the node's settings. To find them, a node is created but not started, which has no side
-    effects."""
-    from geraft import MemoryStorage, RaftNode, ReplicatedObject, to_raft_app
-    from geraft.objects.app import ObjectApp
-    from geraft.structures import Structures
-
+    """Yield the errors for which a node would refuse the settings."""
     try:
-        site = conf.site_of(given)
-        made = site.app()
-        if not isinstance(made, ReplicatedObject):
-            yield Error(
-                f"GERAFT: APP makes a {type(made).__name__}, and must make a ReplicatedObject", id="geraft.E002"
-            )
-            return
-        if not isinstance(made, Structures) and BACKEND in _backends():
-            yield Error(
-                f"GERAFT: a {type(made).__name__} has no room for a cache",
-                hint=f"Make it a subclass of geraft.structures.Structures: class {type(made).__name__}(Structures).",
-                id="geraft.E003",
-            )
-        if not isinstance(made, Structures) and database_entries():
-            yield Error(options.NO_STRUCTURES.format(type(made).__name__), id="geraft.E009")
+        if getattr(settings, "GERAFT", {}).get("APP"):
+            yield from _app(conf.read_app())
+        site = given.of_node(object)  # the other checks need no class
         id = site.id or next(iter(site.members or ()), "") or site.node_id()  # the settings must fit any machine
-        RaftNode(
-            to_raft_app(ObjectApp(site.app)),
-            MemoryStorage(),
+        checked_arguments(
             id=id,
             bootstrap=site.first_members(id),
             join=site.join,
             listen=site.listen,
             advertise=site.advertise,
-            config=site.config,
             secret="" if site.tls_dir else site.secret,
         )
         yield from _this_machine(site)
     except (GeraftError, ImproperlyConfigured) as error:
         yield Error(f"GERAFT: {error}", id="geraft.E002")
+
+
+def _app(make: Callable[[], Any]) -> Iterator[CheckMessage]:
+    """Yield or raise the errors in the site's own class."""
+    from geraft import ReplicatedObject
+    from geraft.objects.app import ObjectApp
+    from geraft.structures import Structures
+
+    made = make()
+    if not isinstance(made, ReplicatedObject):
+        yield Error(f"GERAFT: APP makes a {type(made).__name__}, and must make a ReplicatedObject", id="geraft.E002")
+        return
+    if not isinstance(made, Structures) and BACKEND in _backends():
+        yield Error(
+            f"GERAFT: a {type(made).__name__} has no room for a cache",
+            hint=f"Make it a subclass of geraft.structures.Structures: class {type(made).__name__}(Structures).",
+            id="geraft.E003",
+        )
+    if not isinstance(made, Structures) and database_entries():
+        yield Error(options.NO_STRUCTURES.format(type(made).__name__), id="geraft.E009")
+    ObjectApp(make)
 
 
 def _directory(directory: Any) -> Iterator[CheckMessage]:

@@ -8,35 +8,21 @@ from typing import Any, TypeVar, cast, overload
 import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import ImproperlyConfigured
-from django.core.signals import request_started
 
 import geraft
-from geraft.frameworks.site_store import open_store, with_call_options
 from geraft.node.opener import mark_site_keys
-from geraft.node.spawning import PREPARATIONS
 from geraft.structures import Structures
+from geraft.threads.late_imports import late_import
 from geraft.web import SiteNames, Visits
 from geraft_django import conf
 from geraft_django.db import options
+from geraft_django.serving import has_served
 
 Object = TypeVar("Object", bound=geraft.ReplicatedObject)
 
 
 visits = Visits()
 """The read-your-writes state of the requests in progress."""
-
-
-_has_served = False
-"""Whether this process has begun a request. Without GeraftMiddleware, geraft can't see where requests end."""
-
-
-def _on_request_started(**_: Any) -> None:
-    global _has_served
-    _has_served = True
-    request_started.disconnect(_on_request_started)
-
-
-request_started.connect(_on_request_started)
 
 
 def _secret_keys() -> list[str]:
@@ -47,13 +33,17 @@ def _secret_keys() -> list[str]:
 
 
 def _open() -> Any:
+    with late_import():
+        from geraft.frameworks.site_store import open_store, with_call_options
+        from geraft.node.spawning import PREPARATIONS
+
     given = conf.read_settings()
     if os.environ.get(ENVIRONMENT_VARIABLE) and django.setup not in PREPARATIONS:
         PREPARATIONS.append(django.setup)  # the module of APP may import models
     urls = getattr(settings, "ROOT_URLCONF", None)  # each machine may have its own module of settings
     program = urls if isinstance(urls, str) else "django"
     site_keys = mark_site_keys(given.site or program, _secret_keys())
-    opened = open_store(given, conf.read_app(), conf.code_directories(), lambda: _has_served, site_keys)
+    opened = open_store(given, conf.read_app(), conf.code_directories(), has_served, site_keys)
     if not isinstance(opened, geraft.ReplicatedObject):
         opened.stop()
         raise ImproperlyConfigured("GERAFT: APP must make a ReplicatedObject, preferably a subclass of Structures")

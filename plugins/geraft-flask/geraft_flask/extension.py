@@ -12,6 +12,7 @@ from werkzeug.local import LocalProxy
 
 from geraft import PerProcess, ReplicatedObject
 from geraft.errors import ConfigError
+from geraft.frameworks.preloading import preload
 from geraft.node.web_servers import open_with_web_server
 from geraft.sites import OWN_WRITES
 from geraft.structures import Structures
@@ -78,6 +79,7 @@ class Geraft(Generic[Object]):
         mark_requests(app)
         answer_errors(app)
         app.cli.add_command(command_for(app, self._make, self._prefix))
+        preload(settings.role)
         open_with_web_server(partial(_open_in_context, app, name))
 
     @property

@@ -5,8 +5,9 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable
 from contextlib import closing
-from functools import cached_property, partial
-from typing import Any, TypeVar
+from functools import cache, cached_property, partial
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import django
 from django.core.exceptions import ImproperlyConfigured
@@ -16,12 +17,11 @@ from django.db.backends.sqlite3 import _functions, base, features, operations
 from django.db.backends.utils import debug_transaction
 from django.utils.asyncio import async_unsafe
 
-from geraft import ReplicatedObject
 from geraft.calls.web_requests import present_request
 from geraft.errors import GeraftError
 from geraft.sites import consistency_of_databases
-from geraft.structures import Structures
-from geraft_django import conf, opened
+from geraft.threads.late_imports import late_import
+from geraft_django import conf
 from geraft_django.db import options
 from geraft_django.db.client import DatabaseClient
 from geraft_django.db.creation import DatabaseCreation
@@ -34,12 +34,24 @@ except ImportError as error:
     raise ImproperlyConfigured(f"{options.ENGINE} needs APSW: install geraft-django with its extra db") from error
 
 import geraft.db
-from geraft.db.adapter import SqliteConnection
+import geraft.structures
+import geraft_django
 from geraft_django.db import migrating  # noqa: F401  # wraps the command
-from geraft_django.db.pool import FormatCursor, PooledConnection
-from geraft_django.db.transactions import LockingCompiler
+from geraft_django.db.compiler import LockingCompiler
 
-AnyConnection = TypeVar("AnyConnection", bound=SqliteConnection)
+if TYPE_CHECKING:
+    from geraft.db.adapter import SqliteConnection
+    from geraft.structures import Structures
+
+AnyConnection = TypeVar("AnyConnection", bound="SqliteConnection")
+
+
+@cache
+def _pool() -> ModuleType:
+    """Return the module of the connections. Django loads the backend also for commands that open none."""
+    with late_import():
+        from geraft_django.db import pool
+    return pool
 
 
 class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
@@ -126,12 +138,14 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         is_read_committed = options.is_read_committed(self.settings_dict)
         if not self.is_replicated:
-            connection = PooledConnection(None, partial(self._connect_locally, **conn_params), is_read_committed)
+            connection = _pool().PooledConnection(
+                None, partial(self._connect_locally, **conn_params), is_read_committed
+            )
             connection.prevent_reuse()
             return connection
         store = self.store()
         key = (store.node, self.init_commands, *conn_params.items())
-        connection = PooledConnection(key, partial(self._connect, store, conn_params), is_read_committed)
+        connection = _pool().PooledConnection(key, partial(self._connect, store, conn_params), is_read_committed)
         if not all(command[:6].upper() == "PRAGMA" for command in self.init_commands):
             connection.prevent_reuse()  # it may have temporary tables
         return connection
@@ -139,12 +153,12 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     def store(self) -> Structures:
         """Return the site's store, which is opened at its first use."""
         try:
-            store = opened.store(ReplicatedObject)
+            store = geraft_django.store(geraft.ReplicatedObject)
         except GeraftError as error:  # makemigrations, for one, continues after this class of error
             raise sqlite3.OperationalError(
                 f"the node of the database {self.alias!r} can't be opened: {error}"
             ) from error
-        if not isinstance(store, Structures):
+        if not isinstance(store, geraft.structures.Structures):
             raise ImproperlyConfigured(options.NO_STRUCTURES.format(type(store).__name__))
         return store
 
@@ -155,7 +169,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     def _connect_locally(self, database: Any, **arguments: Any) -> Any:
         if options.is_in_memory(database) and database != ":memory:":
             database, arguments["vfs"] = f"/{database}", "memdb"  # which the connections of a process share
-        connection = SqliteConnection(database, **arguments)
+        connection = geraft.db.adapter.SqliteConnection(database, **arguments)
         if options.TEMPORARY_PREFIX in str(database):
             connection.executescript("PRAGMA synchronous = OFF; PRAGMA journal_mode = WAL")
         return self._set_up(connection)
@@ -179,7 +193,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         super().ensure_connection()
 
     def create_cursor(self, name: str | None = None) -> Any:
-        return self.connection.cursor(FormatCursor)
+        return self.connection.cursor(_pool().FormatCursor)
 
     def _start_transaction_under_autocommit(self) -> None:
         begin = f"BEGIN {self.transaction_mode or ''}".strip()

@@ -13,7 +13,7 @@ from typing import Any
 from django.core.management.commands.migrate import Command
 from django.db import connections
 
-from geraft.db import connect, migration_lock
+from geraft import db
 
 _unlocked_handle = Command.handle
 
@@ -29,7 +29,7 @@ def _handle(command: Command, *arguments: Any, **options: Any) -> Any:
         return _unlocked_handle(command, *arguments, **options)
     name = wrapper.get_connection_params()["name"]
     # Django's own connection begins with a query, which would not wait for machines that start later.
-    with wrapper.wrap_database_errors, closing(connect(wrapper.store(), name)) as bare, migration_lock(bare):
+    with wrapper.wrap_database_errors, closing(db.connect(wrapper.store(), name)) as bare, db.migration_lock(bare):
         return _unlocked_handle(command, *arguments, **options)
 
 

@@ -8,16 +8,11 @@ that has select_for_update() needs it.
 from __future__ import annotations
 
 import re
-from copy import copy
-from typing import Any
-
-from django.db.models.sql.compiler import SQLCompiler
 
 from geraft.db.adapter import SqliteConnection
 from geraft.db.adapter.statements import parse_statement
+from geraft_django.db.compiler import FOR_UPDATE
 
-FOR_UPDATE = "/* FOR UPDATE */"
-"""Marks a query with select_for_update(), for which SQLite has no clause."""
 SAVEPOINT = re.compile(r'(?:(RELEASE|ROLLBACK TO) )?SAVEPOINT ("\w+")')
 """Matches the statements for savepoints as Django writes them."""
 WRITE_WORD = re.compile(r"\b(?:INTO|UPDATE|DELETE)\b", re.IGNORECASE)
@@ -91,24 +86,3 @@ def _only_reads(sql: str) -> bool:
     if keyword == "WITH":
         return not WRITE_WORD.search(sql)
     return keyword == "EXPLAIN" or (keyword in ("SELECT", "VALUES") and FOR_UPDATE not in sql)
-
-
-class LockingCompiler(SQLCompiler):  # type: ignore[misc]
-    """Compiles select_for_update() to the comment FOR_UPDATE.
-
-    Django's compiler would reject its arguments and its use outside of a transaction, which it accepts for SQLite.
-    """
-
-    query: Any
-
-    def as_sql(self, *arguments: Any, **options: Any) -> Any:
-        query = self.query
-        if not query.select_for_update:
-            return super().as_sql(*arguments, **options)
-        self.query = copy(query)  # another thread may be compiling the same query
-        self.query.select_for_update = False
-        try:
-            sql, params = super().as_sql(*arguments, **options)
-        finally:
-            self.query = query
-        return f"{sql} {FOR_UPDATE}", params
