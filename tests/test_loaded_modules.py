@@ -150,6 +150,15 @@ def test_exit_handler_from_before_the_first_query_still_has_the_node(unused: Pla
     loaded_by(AS_COMMAND + DJANGO + "import atexit; atexit.register(query); query()", unused)
 
 
+def test_idle_connection_closes_quietly_after_python_has_cleared_the_late_modules(unused: Place) -> None:
+    program = """
+import io
+from django.core.files.storage import default_storage
+default_storage.open(default_storage.save("name", io.BytesIO(b"content"))).read()
+"""
+    loaded_by(AS_COMMAND + DJANGO + program, unused)
+
+
 def test_threads_of_a_command_make_their_first_calls_at_once(unused: Place) -> None:
     program = """
 import threading, geraft_django

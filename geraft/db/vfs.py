@@ -102,6 +102,11 @@ class _VirtualFile:
 class DatabaseFile(_VirtualFile):
     """The main file of one connection. directory: the directory of the node's page stores."""
 
+    # Closing an idle connection must use no globals. At its exit, Python may clear this module first.
+    _LOCK_NONE = apsw.SQLITE_LOCK_NONE
+    _FCNTL_SYNC = apsw.SQLITE_FCNTL_SYNC
+    _FCNTL_PRAGMA = apsw.SQLITE_FCNTL_PRAGMA
+
     def __init__(self, directory: str, name: str, owner: FileOwner) -> None:
         self._owner = weakref.ref(owner)
         self.path = PATH_PREFIX + secrets.token_hex(16)
@@ -315,8 +320,7 @@ class DatabaseFile(_VirtualFile):
 
     def xUnlock(self, level: int) -> None:
         # A writer keeps its version: SQLite also unlocks between reading the schema and running a statement.
-        # SQLITE_LOCK_NONE is 0. At its exit, Python may clear this module before it frees an idle connection.
-        if level == 0 and self.written is None:
+        if level == self._LOCK_NONE and self.written is None:
             self.release_version()
 
     def xRead(self, amount: int, offset: int) -> bytes:
@@ -363,9 +367,9 @@ class DatabaseFile(_VirtualFile):
 
     def xFileControl(self, operation: int, pointer: int) -> bool:
         # Unlike xSync, this call also comes with PRAGMA synchronous = OFF.
-        if operation == apsw.SQLITE_FCNTL_SYNC and self.has_new_header and self.head is not None and self.has_commit():
+        if operation == self._FCNTL_SYNC and self.has_new_header and self.head is not None and self.has_commit():
             self._call_owner(lambda owner: owner._commit())
-        if operation != apsw.SQLITE_FCNTL_PRAGMA:
+        if operation != self._FCNTL_PRAGMA:
             return False
         pragma = apsw.VFSFcntlPragma(pointer)
         name = pragma.name.lower()
