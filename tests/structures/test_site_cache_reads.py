@@ -61,7 +61,10 @@ def test_worker_reads_without_messages_and_sees_each_write(nodes: OpenedNodes) -
         cache = SiteCache(store, "pages")
         gc.collect()
         assert kept_values() is None
-        assert not any(is_kept([4]) for _ in range(3)), "linearizable reads must not rely on clocks"
+        if len(nodes.members) == 1:
+            wait_until("the record of the sole voter is used", lambda: is_kept([4]))
+        else:
+            assert not any(is_kept([4]) for _ in range(3)), "linearizable reads must not rely on clocks"
 
 
 class Doubling(Structures):
