@@ -124,11 +124,15 @@ def test_check_of_a_database_loads_neither_client_nor_structures(unused: Place) 
     assert not loaded & {"geraft.client", "geraft.core", "geraft.runtime", "geraft.objects", "google.protobuf"}
 
 
-def test_check_of_a_cache_and_uploads_loads_no_client(unused: Place) -> None:
-    loaded = loaded_by(AS_COMMAND + DJANGO + "import geraft_django.urls; call_command('check')", unused)
+def test_check_of_a_cache_and_uploads_loads_neither_client_nor_structures(unused: Place) -> None:
+    program = "from geraft_django import middleware, sessions, storage, store, urls; call_command('check')"
+    loaded = loaded_by(AS_COMMAND + DJANGO + program, unused)
     assert "geraft_django.cache" in loaded
-    assert of_node(loaded) == set()
-    assert "geraft.client.client" not in loaded
+    assert not loaded & {"geraft.client", "geraft.core", "geraft.runtime", "geraft.structures.base", "google.protobuf"}
+
+
+def test_django_service_loads_the_structures_with_the_site(unused: Place) -> None:
+    assert {"geraft.structures.store", "geraft.frameworks.fills"} <= loaded_by(DJANGO, unused, "attach")
 
 
 @pytest.mark.parametrize("site", [DJANGO, FLASK], ids=["Django", "Flask"])
@@ -163,7 +167,7 @@ def test_threads_of_a_command_make_their_first_calls_at_once(unused: Place) -> N
     program = """
 import threading, geraft_django
 from django.core.files.storage import default_storage
-for call in (query, lambda: cache.get("key"), lambda: geraft_django.store(), lambda: default_storage.exists("a")) * 2:
+for call in (query, lambda: cache.set("a", 1), lambda: geraft_django.store(), lambda: default_storage.exists("a")) * 2:
     threading.Thread(target=call).start()
 """
     loaded_by(AS_COMMAND + DJANGO + program, unused)

@@ -9,6 +9,7 @@
 
 opened      store: the object that the site's processes share, opened at its first use in each of them
 serving     whether this process has begun a request
+late        the names that need the structures, imported at their first use
 conf        the setting GERAFT
 checks      errors in the settings, for manage.py check
 options     wrong options of caches and task backends, which stop the site at its start

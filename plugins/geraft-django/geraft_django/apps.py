@@ -17,7 +17,7 @@ from geraft.frameworks.preloading import preload
 from geraft.node.web_servers import open_with_web_server
 from geraft.settings.misspelt import warn_of_misspelt_variables
 from geraft.settings.url_sites import LOADED_SITES
-from geraft_django import conf
+from geraft_django import conf, late
 
 log = Logger(__name__)
 
@@ -41,7 +41,7 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
         from geraft_django.options import check_backend_options
 
         check_backend_options()
-        modules = ["geraft_django.opened"]
+        modules = ["geraft_django.opened", *late.NAMES_BY_MODULE]
         for alias in database_entries():
             with suppress(ImproperlyConfigured):  # the checks or the first use report it
                 connections[alias]  # loads the backend, which guards NAME and `migrate`

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from decimal import Decimal
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -14,22 +14,25 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LE
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from geraft.common.lazy import lazy_exports
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
-from geraft.frameworks.fills import FillingCache, FillReadingCache, send_fills
-from geraft.frameworks.site_cache import SiteCache, log_too_large
 from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_MAX
 from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.sites import read_setting
-from geraft.structures import Cache, Structures
-from geraft.structures.base.handle import without_stale_reads
-from geraft.structures.base.state import SECONDS_MAX
+from geraft_django import late
 from geraft_django.fills import batching_locations, is_session_key
-from geraft_django.locks import CacheLock, TimedLock
-from geraft_django.locks import ViewLock as ViewLock
 from geraft_django.opened import OpenedSite, opened_site, store
 from geraft_django.patterns import KeyPattern, escaped
+
+if TYPE_CHECKING:
+    from geraft_django.late import SECONDS_MAX as SECONDS_MAX
+    from geraft_django.late import ViewLock as ViewLock
+else:
+    __getattr__, __dir__ = lazy_exports(
+        globals(), {"geraft_django.late": ["SECONDS_MAX", "CacheLock", "TimedLock", "ViewLock"]}
+    )
 
 log = Logger(__name__)
 
@@ -49,7 +52,7 @@ class _Items(NamedTuple):
     """A cache in the cluster, together with the signer that pickles its values and signs them with the site's secret
     keys."""
 
-    cache: SiteCache
+    cache: late.SiteCache
     pickles: SignedPickles
 
     def stored_form(self, made_key: str, value: Any) -> Any:
@@ -139,24 +142,24 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             items = site.caches[options] = _Items(cache, SignedPickles(SALT, site.secret_keys))
         return items
 
-    def _cache_class(self) -> type[SiteCache]:
+    def _cache_class(self) -> type[late.SiteCache]:
         if self._batches_fills:
-            return FillingCache
-        return FillReadingCache if self._location in batching_locations() else SiteCache
+            return late.FillingCache
+        return late.FillReadingCache if self._location in batching_locations() else late.SiteCache
 
     @property
-    def _cache(self) -> Cache[Any]:
+    def _cache(self) -> late.Cache[Any]:
         return self._items().cache
 
     @property
-    def _latest(self) -> Cache[Any]:
+    def _latest(self) -> late.Cache[Any]:
         """The cache without stale reads. Use it for any read that a write depends on, because a lagging node
         could return an outdated value."""
-        send_fills()
+        late.send_fills()
         cache = self._cache
-        return Cache(without_stale_reads(cache.store), cache.name)
+        return late.Cache(late.without_stale_reads(cache.store), cache.name)
 
-    def _store_of(self, site: OpenedSite) -> Structures:
+    def _store_of(self, site: OpenedSite) -> late.Structures:
         """Return the store whose call options apply unless OPTIONS has others."""
         return site.store
 
@@ -193,7 +196,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         if ttl_seconds == 0:
             return items.cache.delete(made_key)
         if self._batches_fills and is_session_key(key):  # a session never waits
-            return not SiteCache.replace(items.cache, {made_key: data}, ttl_seconds)
+            return not late.SiteCache.replace(items.cache, {made_key: data}, ttl_seconds)
         return not items.cache.replace({made_key: data}, ttl_seconds)
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -237,7 +240,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         blocking_timeout: float | None = None,
         thread_local: bool = True,
         lease_seconds: float = 15.0,
-    ) -> CacheLock:
+    ) -> late.CacheLock:
         """Return a lock for all processes of the cluster: with cache.lock("report"): ...
 
         timeout: the number of seconds after which an acquired lock is released automatically. With None, the lock is
@@ -249,9 +252,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         While the cluster can't be reached, acquiring the lock raises the same errors as any call, such as NoLeader.
         """
         name = f"{self._cache.name} {self.make_and_validate_key(key, version)}"
-        kind = CacheLock
-        if timeout and not timeout > SECONDS_MAX:
-            kind, lease_seconds = TimedLock, float(timeout)
+        kind = late.CacheLock
+        if timeout and not timeout > late.SECONDS_MAX:
+            kind, lease_seconds = late.TimedLock, float(timeout)
         return kind(
             store(),
             name,
@@ -337,7 +340,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
                 batch, characters = [], 0
         return deleted + (cache.delete_many(batch) if batch else 0)
 
-    def _matching(self, cache: Cache[Any], glob: str, version: int | None, prefix: str | None) -> Iterator[str]:
+    def _matching(self, cache: late.Cache[Any], glob: str, version: int | None, prefix: str | None) -> Iterator[str]:
         """Iterate over the keys that match the glob pattern, in the form that make_key returns.
 
         The pattern is matched in this process. The nodes only compare prefixes, so no pattern can slow them down.
@@ -350,7 +353,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             pattern = KeyPattern(escaped(before) + glob + escaped(after))
         else:  # the KEY_FUNCTION changes keys, and has to change the pattern in the same way
             pattern = KeyPattern(self.key_func(glob, *(escaped(one) if isinstance(one, str) else one for one in parts)))
-        if self._cache_class() is not SiteCache:
+        if self._cache_class() is not late.SiteCache:
             cache.delete_many([])  # drops the waiting fills of other requests, which the caller could not invalidate
         return filter(pattern.matches, cache.iter_keys(pattern.prefix))
 
@@ -411,10 +414,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         """Convert a Django timeout to a time to live in seconds. None means no expiry, and 0 means expired at once."""
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout
-        return None if timeout is None or timeout > SECONDS_MAX else max(float(timeout), 0.0)
+        return None if timeout is None or timeout > late.SECONDS_MAX else max(float(timeout), 0.0)
 
     def _too_large(self, key: str, error: CommandTooLarge) -> None:
-        log_too_large(key, error)
+        late.log_too_large(key, error)
 
     # BaseCache would make one call for each key, or a read and a write
 
@@ -435,7 +438,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return await sync_to_async(self.incr)(key, delta, version)
 
 
-def _seconds_left(cache: Cache[Any], made_key: str) -> float | None:
+def _seconds_left(cache: late.Cache[Any], made_key: str) -> float | None:
     """Return the key's remaining time to live in seconds, counted from the cluster's last write.
 
     Returns None if the key never expires, and 0 if it is missing.

@@ -21,9 +21,9 @@ from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
 from geraft.frameworks.failure_reports import FailureReports, is_failure, reporting
-from geraft.frameworks.fills import begin_fills
 from geraft.node.web_servers import finish_loading
 from geraft.web import answer_to
+from geraft_django import late
 from geraft_django.fills import batching_locations
 from geraft_django.opened import visits
 from geraft_django.urls import asks_for_readiness, ready
@@ -76,7 +76,7 @@ class GeraftMiddleware:
         if _reports.has_expired_periods():
             _reports.end_periods(logging.getLogger(REPORT_LOGGER))
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
-            fills = begin_fills(request.method) if self._batches_fills else None
+            fills = late.begin_fills(request.method) if self._batches_fills else None
             token = _running.set(self)
             try:
                 response = self.get_response(request)
@@ -93,7 +93,7 @@ class GeraftMiddleware:
         if _reports.has_expired_periods():
             await sync_to_async(_reports.end_periods)(logging.getLogger(REPORT_LOGGER))
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
-            fills = begin_fills(request.method) if self._batches_fills else None
+            fills = late.begin_fills(request.method) if self._batches_fills else None
             token = _running.set(self)
             try:
                 response = await self.get_response(request)

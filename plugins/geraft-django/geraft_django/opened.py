@@ -11,10 +11,9 @@ from django.core.exceptions import ImproperlyConfigured
 
 import geraft
 from geraft.node.opener import mark_site_keys
-from geraft.structures import Structures
 from geraft.threads.late_imports import late_import
 from geraft.web import SiteNames, Visits
-from geraft_django import conf
+from geraft_django import conf, late
 from geraft_django.db import options
 from geraft_django.serving import has_served
 
@@ -56,10 +55,10 @@ _in_tests: list[Any] = []
 
 
 @overload
-def store() -> Structures: ...
+def store() -> late.Structures: ...
 @overload
 def store(kind: type[Object]) -> Object: ...
-def store(kind: type[Any] = Structures) -> Any:
+def store(kind: type[Any] | None = None) -> Any:
     """Return the cluster's replicated object: store().dict("accounts"), store().lock("report") ...
 
     kind: your own class, if the setting APP names one. It gives editors and type checkers the type of the result.
@@ -69,6 +68,8 @@ def store(kind: type[Any] = Structures) -> Any:
     geraft.open.
     """
     found = _in_tests[-1] if _in_tests else _opened.get()
+    if kind is None:
+        kind = late.Structures
     if not isinstance(found, kind):
         raise ImproperlyConfigured(f"GERAFT: the cluster holds a {type(found).__name__}, not a {kind.__name__}")
     return cast(Any, found)
@@ -77,7 +78,7 @@ def store(kind: type[Any] = Structures) -> Any:
 class OpenedSite:
     """The store of this process, the secret keys of the site, and the objects that depend on both."""
 
-    def __init__(self, held: Structures, secret_keys: tuple[str, ...]) -> None:
+    def __init__(self, held: late.Structures, secret_keys: tuple[str, ...]) -> None:
         self.store = held
         self.secret_keys = secret_keys
         self.names = SiteNames(held, secret_keys, conf.read_settings().site, _program())

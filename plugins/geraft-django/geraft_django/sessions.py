@@ -8,8 +8,7 @@ from django.contrib.sessions.backends.base import SessionBase
 from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
 
 from geraft.errors import CommandTooLarge
-from geraft.structures import Structures
-from geraft.structures.base.handle import without_stale_reads
+from geraft_django import late
 from geraft_django.cache import GeraftCache
 from geraft_django.opened import OpenedSite
 
@@ -20,12 +19,12 @@ class SessionCache(GeraftCache):
     def __init__(self) -> None:
         super().__init__("sessions", {"OPTIONS": {"MAX_ENTRIES": 0}})
 
-    def _store_of(self, site: OpenedSite) -> Structures:
+    def _store_of(self, site: OpenedSite) -> late.Structures:
         """Return the store without stale reads, which could miss a login or a logout.
 
         "own_writes" is not enough: a copy of the session's cookie would outlast the logout on a node that lags.
         """
-        return without_stale_reads(site.store)
+        return late.without_stale_reads(site.store)
 
     def _own_name(self, site: OpenedSite) -> str:
         """Return the name of the session cache in the cluster, which is the same for all sites.
