@@ -191,7 +191,7 @@ MUTATIONS = (
         "files/fast_reads.py",
         "if crc32(page, (offset >> 12) + 1) == checksum:",
         "if True:",
-        ("test_rule_27_fast_read_verifies_its_page_each_time",),
+        ("test_rule_27_fast_read_verifies_its_page_each_time", "test_rule_27_scan_reads_runs_and_verifies_each_page"),
     ),
     Mutation(
         "all other reads ignore the checksum of a block",
