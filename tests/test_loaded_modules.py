@@ -146,6 +146,11 @@ def test_spawn_rejects_arguments_before_it_writes(unused: Place) -> None:
     assert not Path(unused[0]).exists()
 
 
+def test_mock_of_the_public_store_does_not_affect_the_database(running: Place) -> None:
+    program = "from unittest import mock\nwith mock.patch('geraft_django.store'): query()"
+    loaded_by(AS_COMMAND + DJANGO + program, running)
+
+
 def test_exit_handler_of_a_command_makes_the_first_query(unused: Place) -> None:
     loaded_by(AS_COMMAND + DJANGO + "import atexit; atexit.register(query)", unused)
 

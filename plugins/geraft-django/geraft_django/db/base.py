@@ -153,7 +153,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     def store(self) -> Structures:
         """Return the site's store, which is opened at its first use."""
         try:
-            store = geraft_django.store(geraft.ReplicatedObject)
+            store = geraft_django.opened.store(geraft.ReplicatedObject)
         except GeraftError as error:  # makemigrations, for one, continues after this class of error
             raise sqlite3.OperationalError(
                 f"the node of the database {self.alias!r} can't be opened: {error}"
