@@ -27,8 +27,8 @@ import geraft.opening
 from geraft.core import lease_holders, read_leases
 from geraft.db import Connection
 from geraft.db.adapter.cursor import BATCH_ROWS
-from geraft.db.overlay import OWN_BYTES_MAX, OWN_COMMITS_MAX
-from geraft.pages.commands import MARK, Kind
+from geraft.db.overlay import OWN_BYTES_MAX, OWN_COMMITS_MAX, OwnCommit
+from geraft.pages.commands import MARK, NO_TOKEN, Kind, decode_commit
 from geraft.pages.files.store import PageStore
 from geraft.recovery import recover
 from geraft.runtime.reads import lease_publisher, lease_server
@@ -237,6 +237,66 @@ def test_stale_query_does_not_use_an_own_commit(worker: Worker) -> None:
     worker.may_store.clear()
     worker.reader.execute(UPDATE)
     worker.reader = worker.connect(worker.store, consistency="stale")
+    assert worker.read() == (NEW, True)
+
+
+MISFITS: dict[str, Callable[[OwnCommit], OwnCommit]] = {
+    "generation": lambda own: own._replace(generation=own.generation - 1),
+    "lineage": lambda own: own._replace(lineage=b"replaced"),
+    "gap": lambda own: own._replace(commits=own.commits[1:]),
+    "base token": lambda own: own._replace(
+        commits=[own.commits[0].replace(decode_commit(own.commits[0]).base_token, NO_TOKEN), *own.commits[1:]]
+    ),
+}
+"""Changes of which each violates one condition. A real restore violates several, so it can't show that one is lost."""
+
+
+@pytest.mark.parametrize("misfit", MISFITS)
+def test_query_waits_for_the_page_store_if_its_own_commits_do_not_fit(worker: Worker, misfit: str) -> None:
+    worker.may_store.clear()
+    worker.reader.executescript(f"UPDATE t SET v = 10; {UPDATE}")
+    assert worker.read() == (NEW, False)
+    link = worker.reader._link
+    link._own_commit = MISFITS[misfit](link._own_commit)
+    assert worker.read() == (NEW, True)
+
+
+def test_own_commit_does_not_hide_a_later_one_that_the_process_has_learnt_of(worker: Worker) -> None:
+    worker.may_store.clear()
+    worker.reader.execute("UPDATE t SET v = 10")
+    link = worker.reader._link
+    earlier = link._own_commit
+    worker.reader.execute(UPDATE)
+    link._own_commit = earlier  # as a slow thread may do
+    assert worker.read() == (NEW, True)
+
+
+def test_refused_own_commit_is_not_kept(worker: Worker) -> None:
+    worker.reader.executescript(f"BEGIN IMMEDIATE; {UPDATE}")
+    file = worker.reader._file
+    file.head = file.head._replace(token=NO_TOKEN)  # the cluster refuses a commit on another base
+    with pytest.raises(geraft.db.TransactionAborted):
+        worker.reader.execute("COMMIT")
+    worker.reader.rollback()
+    assert (worker.reader._link._own_commit, value(worker.reader)) == (None, OLD)
+
+
+def test_own_commit_proves_nothing_in_a_run_that_began_after_it_was_sent(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link = worker.reader._link
+    leased, keep_commit = link._leased_version, link._keep_commit
+    read_lease = leased._lease_file.read
+    other = worker.connect(worker.store, consistency="lease")
+
+    def read_in_new_run_and_keep(*arguments: Any) -> None:
+        lease = wait_until("the node shows its lease", read_lease)
+        monkeypatch.setattr(leased._lease_file, "read", lambda: lease._replace(run=lease.run + 1))
+        leased.learn(other._file)
+        keep_commit(*arguments)
+
+    monkeypatch.setattr(link, "_keep_commit", read_in_new_run_and_keep)
+    worker.reader.execute(UPDATE)
     assert worker.read() == (NEW, True)
 
 
