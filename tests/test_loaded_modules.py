@@ -178,6 +178,20 @@ for call in (query, lambda: cache.set("a", 1), lambda: geraft_django.store(), la
     loaded_by(AS_COMMAND + DJANGO + program, unused)
 
 
+def test_node_is_imported_with_the_switch_interval_of_a_scan(unused: Place) -> None:
+    program = """
+import geraft_django
+microseconds = []
+def note(event, arguments):
+    if event == "import" and arguments[0] == "geraft.core.raft":
+        microseconds.append(round(sys.getswitchinterval() * 1e6, -1))
+sys.addaudithook(note)
+geraft_django.store().node.stop()
+assert (microseconds, sys.getswitchinterval()) == ([20], 0.005)
+"""
+    loaded_by(AS_COMMAND + DJANGO + program, unused)
+
+
 def test_fork_waits_for_the_late_import_of_another_thread(unused: Place) -> None:
     program = """
 import os, threading

@@ -19,6 +19,7 @@ import geraft.threads.process_exit  # noqa: F401
 from geraft.common.kept_sources import keep_sources
 from geraft.common.lazy import DelayedInterrupt
 from geraft.threads.native import monotonic, native_ident
+from geraft.threads.thread_switches import switch_interval
 
 FORK_WAIT_SECONDS = 30.0
 POLL_SECONDS = 0.005
@@ -34,15 +35,20 @@ def late_import() -> Iterator[None]:
     """Delay Ctrl-C, and the forks of other threads, until the imports in the block are complete.
 
     A child that is forked during an import inherits the lock of the module, and would wait for it for ever.
+
+    The block has the switch interval of a scan. Imports release the interpreter lock for each access to a file, so a
+    takeover by a command that computes would otherwise leave the machine without a node for a long time.
     """
     block = object()
     with DelayedInterrupt():
         try:
             with _fork_gate:
                 _importing_threads[block] = native_ident()
+            switch_interval.add_scan(block)
             yield
         finally:
             _importing_threads.pop(block, None)
+            switch_interval.discard_scan(block)
 
 
 def _wait_until_imports_end() -> None:
