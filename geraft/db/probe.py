@@ -17,6 +17,7 @@ class _ProbeConnection(Connection):
 
     def _lock_to_read(self) -> None:
         self._link._ask_for_version(seconds=seconds_until(self.deadline))
+        self._link._own_commit = None  # it would hide that the other workers wait for the page store
         self._link.begin_reading(self._file, has_asked=True, timeout_seconds=seconds_until(self.deadline))
 
 

@@ -28,6 +28,7 @@ from geraft.core import lease_holders, read_leases
 from geraft.db import Connection
 from geraft.db.adapter.cursor import BATCH_ROWS
 from geraft.db.overlay import OWN_BYTES_MAX, OWN_COMMITS_MAX, OwnCommit
+from geraft.db.probe import why_unreadable
 from geraft.pages.commands import MARK, NO_TOKEN, Kind, decode_commit
 from geraft.pages.files.store import PageStore
 from geraft.recovery import recover
@@ -618,3 +619,11 @@ def test_worker_survives_a_restore_of_its_directory(
     worker.wait_until_local(OLD)
     assert read_after_commit(single, worker) == NEW
     worker.wait_until_local(NEW)
+
+
+def test_readiness_page_does_not_use_an_own_commit(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.db.probe.seconds_until", lambda deadline: 1.0)
+    del worker.store.node.read  # so that no message releases the page store
+    worker.may_store.clear()
+    worker.reader.execute(UPDATE)
+    assert "a query fails" in why_unreadable(worker.store.node, worker.name, 0.0)
