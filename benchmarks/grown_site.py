@@ -17,7 +17,7 @@ geraft uses the SQLite of APSW, and the column SQLite that of Python; the first 
 
 At the smallest size, the short queries also run beside a Python thread that computes without a pause. The reader then
 waits for the interpreter lock after each call that has released it, which may be each read of a page. Such a wait
-lasts up to the switch interval, which is Python's 5 ms in a worker that runs no node.
+lasts up to the switch interval, which geraft shortens during a statement.
 
 Memory is the reader's peak resident size (VmHWM). Its descriptors are counted ten times a second.
 """

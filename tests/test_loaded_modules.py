@@ -187,7 +187,7 @@ def note(event, arguments):
         microseconds.append(round(sys.getswitchinterval() * 1e6, -1))
 sys.addaudithook(note)
 geraft_django.store().node.stop()
-assert (microseconds, sys.getswitchinterval()) == ([20], 0.005)
+assert (microseconds, sys.getswitchinterval()) == ([10], 0.005)
 """
     loaded_by(AS_COMMAND + DJANGO + program, unused)
 

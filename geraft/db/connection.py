@@ -239,6 +239,7 @@ class Connection(SqliteConnection):
         fails_transaction = self._state in (READY, WRITING) and self._db.in_transaction and keyword != "ROLLBACK"
         self._is_running = True
         try:
+            self._file.shorten_interval()
             if self._state in (ABANDONED, ABORTED):
                 self._clean_up()
             self._statement = _Statement(keyword)
@@ -274,8 +275,7 @@ class Connection(SqliteConnection):
             raise translated from error
         finally:
             self._is_running = False
-            if self._file.is_scanning:
-                self._file.end_scan()
+            self._file.restore_interval()
 
     def _report_failure(self) -> None:
         if self._must_report_failure:

@@ -78,7 +78,6 @@ from geraft.storage.lease_file import LeaseFileReader
 from geraft.structures.store import Structures
 from geraft.threads.native import fork_generation, fork_lock, monotonic
 from geraft.threads.signal_handlers import raise_interrupt
-from geraft.threads.thread_switches import switch_interval
 from geraft.threads.waiters import Waiter
 from geraft.watches.notifications import wait_for
 
@@ -136,8 +135,6 @@ class DatabaseLink:
         self.fences: list[Callable[[], None]] = []
         """Functions that are called before each commit of this process, and prevent it by raising an error."""
         self._slot = node._slot()
-        if isinstance(node, OpenedNode) and not node._has_ended():
-            switch_interval.add_user(node)  # until its stop()
         self._session = WriteSession(self._attempt, self._may_retry)
         self._structures = Structures.over(node)
         self._seen = 0, 0, 0

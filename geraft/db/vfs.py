@@ -117,8 +117,8 @@ class DatabaseFile(_VirtualFile):
         """The version of the page store that is being read."""
         self._read_stored: Read | None = None
         """Reads that version for a transaction that has other pages too. None until it is needed."""
-        self.is_scanning = False
-        """Whether the switch interval is that of a scan, until `end_scan`."""
+        self._has_short_interval = False
+        self._is_scanning = False
         self.head: Head | None = None
         """The version that is being read; None between transactions."""
         self.page_count = 0
@@ -201,18 +201,28 @@ class DatabaseFile(_VirtualFile):
         written pages are kept."""
         self._end_fast_reads()
         self.head = self._stored = self._read_stored = None
-        if self.is_scanning:
-            self.end_scan()
+
+    def shorten_interval(self) -> None:
+        """Shorten the switch interval, because SQLite is about to work on this file."""
+        self._has_short_interval = True
+        switch_interval.add_user(self.path)
+
+    def restore_interval(self) -> None:
+        """Restore the switch interval. If an exception interrupts this, the next statement or xClose does it."""
+        if self._is_scanning:
+            self._end_scan()
+        if self._has_short_interval:
+            switch_interval.discard_user(self.path)
+            self._has_short_interval = False
 
     def _begin_scan(self) -> None:
-        if not self.is_scanning:
-            self.is_scanning = True
+        if self._has_short_interval and not self._is_scanning:
+            self._is_scanning = True
             switch_interval.add_scan(self.path)
 
-    def end_scan(self) -> None:
-        """Restore the switch interval, because SQLite reads no further pages for now."""
+    def _end_scan(self) -> None:
         switch_interval.discard_scan(self.path)
-        self.is_scanning = False
+        self._is_scanning = False
 
     def end(self) -> None:
         """End the transaction."""
@@ -295,8 +305,8 @@ class DatabaseFile(_VirtualFile):
             raise apsw.IOError("the statement has failed")
         try:
             self._is_waiting = True
-            if self.is_scanning:
-                self.end_scan()
+            if self._is_scanning:
+                self._end_scan()
             wait_within_sqlite(call, owner)
         except apsw.BusyError:
             raise
@@ -381,6 +391,7 @@ class DatabaseFile(_VirtualFile):
     def xClose(self) -> None:
         self.written = None
         self.release_version()
+        self.restore_interval()
 
 
 class JournalFile(_VirtualFile):

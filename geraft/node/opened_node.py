@@ -54,7 +54,6 @@ from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, hol
 from geraft.threads.backends import ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
 from geraft.threads.process_exit import prepare_exit
-from geraft.threads.thread_switches import switch_interval
 from geraft.threads.waiters import check_timeout, sleep
 
 log = Logger(__name__)
@@ -241,7 +240,6 @@ class OpenedNode(NodeMethods):
             check_timeout(timeout_seconds)
         timeout_seconds = send_before_stop(self, timeout_seconds)
         self._stopped = True
-        switch_interval.discard_user(self)  # added by the first connection to a database
         self._close_other_servers()
         access = self._made_access()
         if access is not None:

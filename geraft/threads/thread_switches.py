@@ -14,9 +14,9 @@ from geraft.threads.native import native_rlock
 DEFAULT_SECONDS = 0.005
 """Python's default. Any other value is a choice of the program, and is kept."""
 SHORT_SECONDS = 0.0005
-"""The interval while the process runs a node or uses a database."""
-SCAN_SECONDS = 0.00002
-"""The interval while a statement reads many pages. As a lasting value, it would slow down threads that compute."""
+"""The interval while the process runs a node or a statement."""
+SCAN_SECONDS = 0.00001
+"""The interval while a statement reads many pages, and during late imports. It slows down threads that compute."""
 ROUNDING_SECONDS = 1.5e-6
 """Python cuts the interval to microseconds, so a program that saves and restores it may lose one."""
 

@@ -1,4 +1,4 @@
-"""The switch interval is short while a process uses a database, and shorter only while a statement scans."""
+"""The switch interval is short while a statement runs, and shorter while it scans."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OpenedNodes]:
 def worker(nodes: OpenedNodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """An attached store, whose owner of the interval knows none of the nodes of this process."""
     owner, before = SwitchInterval(), sys.getswitchinterval()
-    for module in ("db.link", "db.vfs", "node.opened_node"):
+    for module in ("db.vfs", "threads.late_imports"):
         monkeypatch.setattr(f"geraft.{module}.switch_interval", owner)
     sys.setswitchinterval(0.005)
     with nodes.open("n1", "attach") as store:
@@ -57,10 +57,9 @@ def connect(store: Any, probe: Any = interval_ms) -> Connection:
     return connection
 
 
-def test_interval_is_short_from_the_first_connection_until_the_stop(worker: Any) -> None:
+def test_interval_is_short_only_during_a_statement(worker: Any) -> None:
     assert interval_ms() == 5
     assert connect(worker).execute("SELECT probe() FROM items WHERE rowid = 7").fetchall() == [(0.5,)]
-    worker.node.stop()
     assert interval_ms() == 5
 
 
@@ -68,15 +67,15 @@ def test_interval_is_short_from_the_first_connection_until_the_stop(worker: Any)
 def test_scan_has_the_shortest_interval(worker: Any, begin: str) -> None:
     with closing(connect(worker)) as connection:
         connection.execute(begin)
-        assert connection.execute(SCAN).fetchall() == [(0.02,)]
-        assert interval_ms() == 0.5
+        assert connection.execute(SCAN).fetchall() == [(0.01,)]
+        assert interval_ms() == 5
 
 
 def test_half_read_cursor_has_it_only_while_it_fetches(worker: Any) -> None:
     cursor = connect(worker).execute("SELECT probe(), i FROM items")
-    assert interval_ms() == 0.5
-    assert cursor.fetchmany(500)[-1] == (0.02, 500)
-    assert interval_ms() == 0.5
+    assert interval_ms() == 5
+    assert cursor.fetchmany(500)[-1] == (0.01, 500)
+    assert interval_ms() == 5
 
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
@@ -88,7 +87,7 @@ def test_failed_scan_restores_the_interval(worker: Any, error: type[BaseExceptio
     connection.execute("BEGIN")
     with pytest.raises((sqlite3.OperationalError, KeyboardInterrupt)):
         connection.execute(SCAN)
-    assert interval_ms() == 0.5
+    assert interval_ms() == 5
 
 
 def test_scan_ends_before_its_commit_waits(worker: Any) -> None:
@@ -107,16 +106,15 @@ def test_end_of_one_scan_does_not_slow_down_another(worker: Any) -> None:
         meanwhile_ms = interval_ms()
         barrier.wait()
         slow.result()
-    assert (meanwhile_ms, interval_ms()) == (0.02, 0.5)
+    assert (meanwhile_ms, interval_ms()) == (0.01, 5)
 
 
 def test_interval_that_the_program_sets_is_kept(worker: Any) -> None:
     connect(worker, lambda: sys.setswitchinterval(0.002)).execute(SCAN)
     assert connect(worker).execute(SCAN).fetchall() == [(2,)]
-    worker.node.stop()
     assert interval_ms() == 2
 
 
 def test_child_that_is_forked_during_a_scan_has_the_default(nodes: OpenedNodes) -> None:
     connection = connect(nodes["n1"], lambda: f"{interval_ms()} {in_a_fork(interval_ms)}")
-    assert connection.execute(SCAN).fetchall() == [("0.02 5.0",)]
+    assert connection.execute(SCAN).fetchall() == [("0.01 5.0",)]

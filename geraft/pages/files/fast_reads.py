@@ -18,6 +18,8 @@ from geraft.threads.signal_handlers import raise_interrupt
 
 SCAN_PAGES = 16
 """The number of pages from which a reader counts as a scan."""
+SINGLE_PAGES = 5
+"""The number of pages that are read singly at first, as a query by key needs few."""
 RUN_BLOCKS = 24
 """The length of a run. It stays below the 128 KiB for which the C library would map new memory."""
 NEAR_BLOCKS = 4
@@ -50,7 +52,7 @@ def make_fast_read(version: Version, read_otherwise: Read, on_scan: Callable[[],
             run_file, first_slot, blocks = run
             try:
                 if file != run_file or not 0 <= slot - first_slot < RUN_BLOCKS:
-                    if count < SCAN_PAGES or abs(slot - last_slot) > NEAR_BLOCKS:
+                    if count <= SINGLE_PAGES or abs(slot - last_slot) > NEAR_BLOCKS:
                         first_slot, blocks = slot, pread(descriptors[file], 4096, slot << 12)
                     else:
                         first_slot = slot - slot % RUN_BLOCKS  # so that the run serves a scan in either direction
