@@ -417,8 +417,10 @@ class Connection(SqliteConnection):
 
     def _start(self, step: Callable[[], T]) -> T:
         changes = self._db.changes()
-        with contextlib.suppress(_StoreReplaced):
+        try:
             return self._step(step)
+        except _StoreReplaced:
+            pass
         self._buffer_results()
         self._forget_schema()
         return self._step(partial(start_again, self._db, step, changes))

@@ -117,6 +117,7 @@ class DatabaseFile(_VirtualFile):
         """The version of the page store that is being read."""
         self._read_stored: Read | None = None
         """Reads that version for a transaction that has other pages too. None until it is needed."""
+        self._has_fast_reads = False
         self._has_short_interval = False
         self._is_scanning = False
         self.head: Head | None = None
@@ -180,11 +181,6 @@ class DatabaseFile(_VirtualFile):
             self.overlay, head = overlay, own.head
         self._stored = newest.version
         self.head, self.page_count = head, head.page_count
-        if self.written is None:
-            read = make_fast_read(newest.version, self.xRead, self._begin_scan)
-            if self.overlay is not None:
-                read = self.overlay.make_read(read, self.xRead)
-            self.xRead = read  # type: ignore[method-assign,assignment]
         return True
 
     def begin_writing(self) -> None:
@@ -192,9 +188,19 @@ class DatabaseFile(_VirtualFile):
         self._end_fast_reads()
         self.written = WrittenPages(self.spill_directory)
 
+    def _begin_fast_reads(self, stored: Version) -> None:
+        """Hide the method xRead behind a faster function. A query that finds its pages in SQLite's cache needs none."""
+        read = make_fast_read(stored, self.xRead, self._begin_scan)
+        if self.overlay is not None:
+            read = self.overlay.make_read(read, self.xRead)
+        self._has_fast_reads = True
+        self.xRead = read  # type: ignore[method-assign,assignment]
+
     def _end_fast_reads(self) -> None:
-        """Let SQLite call the method xRead again, which `begin` hides behind an attribute."""
-        vars(self).pop("xRead", None)
+        """Let SQLite call the method xRead again."""
+        if self._has_fast_reads:
+            vars(self).pop("xRead", None)
+            self._has_fast_reads = False
 
     def release_version(self) -> None:
         """Stop reading the present version, so that the space of its deleted files becomes free. The transaction's
@@ -346,6 +352,9 @@ class DatabaseFile(_VirtualFile):
         index, at = divmod(offset, PAGE_BYTES)
         if index >= self.page_count:
             return b""
+        if index and self.written is None and not self._has_fast_reads and self._stored is not None:
+            self._begin_fast_reads(self._stored)
+            return self.xRead(amount, offset)
         page = self.written.get(index + 1) if self.written is not None else None
         return (page or self._committed_page(index + 1))[at : at + amount]
 
