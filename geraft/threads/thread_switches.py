@@ -9,8 +9,6 @@ from __future__ import annotations
 import os
 import sys
 
-from geraft.threads.native import native_rlock
-
 DEFAULT_SECONDS = 0.005
 """Python's default. Any other value is a choice of the program, and is kept."""
 SHORT_SECONDS = 0.0005
@@ -28,7 +26,7 @@ class SwitchInterval:
     """
 
     def __init__(self) -> None:
-        self._lock = native_rlock()  # reentrant, as a signal handler may stop a node or run a query
+        self._update_count = 0
         self._users: set[object] = set()
         self._scans: set[object] = set()
         self._seconds = DEFAULT_SECONDS
@@ -52,21 +50,23 @@ class SwitchInterval:
 
     def reset_after_fork(self) -> None:
         """Restore the interval in a forked child, where the nodes and statements of the parent do not run."""
-        self._lock = native_rlock()  # the thread that held it does not exist here
         self._users.clear()
         self._scans.clear()
         self._update()
 
     def _update(self) -> None:
-        with self._lock:
+        """Set the interval. A lock here would deadlock a signal handler that waits for another thread's query."""
+        while True:
+            count = self._update_count
             is_ours = abs(self._seconds - sys.getswitchinterval()) < ROUNDING_SECONDS
-            # No call separates the following lines, so no signal handler runs between them.
             seconds = SCAN_SECONDS if self._scans else SHORT_SECONDS if self._users else DEFAULT_SECONDS
-            if is_ours:
-                self._seconds = seconds
-                sys.setswitchinterval(seconds)
-            elif seconds == DEFAULT_SECONDS:
-                self._seconds = seconds
+            # No call separates the following lines, so no signal handler or other thread runs between them.
+            if count == self._update_count:
+                if is_ours:  # one line, because a debugger lets other threads run between lines
+                    self._update_count += 1; self._seconds = seconds; sys.setswitchinterval(seconds)  # noqa: E702  # fmt: skip
+                elif seconds == DEFAULT_SECONDS:
+                    self._seconds = seconds
+                return
 
 
 switch_interval = SwitchInterval()

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -98,4 +99,23 @@ def test_forked_child_has_the_default_and_so_has_an_attached_process_until_its_t
             assert interval_ms() == 5
             owner.stdin.close()
             wait_until("the interval is short", lambda: interval_ms() == 0.5, 30)
+    assert interval_ms() == 5
+
+
+def test_signal_handler_can_wait_for_a_thread_that_changes_the_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, read = SwitchInterval(), sys.getswitchinterval
+
+    def read_and_run_handler() -> float:
+        monkeypatch.setattr(sys, "getswitchinterval", read)
+        seconds = read()
+        pool.submit(owner.add_scan, "other").result(30)
+        return seconds
+
+    with ThreadPoolExecutor(1) as pool:
+        monkeypatch.setattr(sys, "getswitchinterval", read_and_run_handler)
+        owner.add_user("main")
+    assert interval_ms() == 0.01
+    owner.discard_scan("other")
+    assert interval_ms() == 0.5
+    owner.discard_user("main")
     assert interval_ms() == 5
