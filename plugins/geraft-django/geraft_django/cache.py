@@ -30,9 +30,7 @@ if TYPE_CHECKING:
     from geraft_django.late import SECONDS_MAX as SECONDS_MAX
     from geraft_django.late import ViewLock as ViewLock
 else:
-    __getattr__, __dir__ = lazy_exports(
-        globals(), {"geraft_django.late": ["SECONDS_MAX", "CacheLock", "TimedLock", "ViewLock"]}
-    )
+    __getattr__, __dir__ = lazy_exports(globals(), late.NAMES_BY_MODULE)
 
 log = Logger(__name__)
 
