@@ -44,6 +44,7 @@ from __future__ import annotations
 
 import sqlite3.dbapi2
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 try:
@@ -100,6 +101,9 @@ def __getattr__(name: str) -> Any:
             value = globals()[name] = getattr(import_module("geraft.db.connecting"), name)
         return value
     if name.startswith("_") or not hasattr(sqlite3.dbapi2, name):
+        if name.isidentifier() and not name.startswith("_") and find_spec(f"{__name__}.{name}"):
+            with late_import():  # programs use submodules after a plain `import geraft.db`
+                return import_module(f"{__name__}.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(sqlite3.dbapi2, name)
 
