@@ -416,7 +416,9 @@ def test_loop_does_not_overtake_a_writer_that_waits(
     store: Any, name: str, connect: Connect, looping: Connection, pool: ThreadPoolExecutor
 ) -> None:
     looping.executescript("BEGIN; UPDATE t SET v = 'a'")
-    waiting = pool.submit(connect().execute, APPEND, ("b",))
+    other = connect()
+    other._link = DatabaseLink(other._link.node, name)  # with an earlier commit, it would keep a spare for a minute
+    waiting = pool.submit(other.execute, APPEND, ("b",))
     wait_until("the writer waits", lambda: status(store, name).waiting_writers == 1)
     looping.commit()
     looping.execute(APPEND, ("c",))
