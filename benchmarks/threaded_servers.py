@@ -142,7 +142,7 @@ class Site:
         with ThreadPoolExecutor() as threads, self._computing() as (answer,):
             for _ in range(max(1, round(seconds * rate))):
                 requests.append(threads.submit(self._get, f"/work/{work}"))
-                time.sleep(1 / rate)
+                time.sleep(1 / rate)  # the requests arrive at a fixed rate
         for request in requests:
             request.result()
         figures = answer.result()
