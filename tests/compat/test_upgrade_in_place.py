@@ -195,7 +195,7 @@ reader, writer = os.pipe()
 if not (owner := os.fork()):
     store()
     os.write(writer, b"!")
-    time.sleep(60)
+    time.sleep(60)  # runs the node until the parent kills this process
     os._exit(0)
 os.read(reader, 1)
 store().dict("d")["key"] = 7
@@ -203,7 +203,7 @@ was_loaded = "geraft.core.raft" in sys.modules
 install()
 os.kill(owner, 9)
 while not store().node.running:
-    time.sleep(0.02)
+    time.sleep(0.02)  # polls for the takeover
 print(was_loaded, store().dict("d")["key"])
 """
     assert run_upgraded(program, tmp_path, ROOT, tmp_path) == "False 7"
