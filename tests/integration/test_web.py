@@ -1,4 +1,4 @@
-"""The sites of docs/web.md with their documented servers: real gunicorn, Django, forks and reloaders."""
+"""The sites of docs/web.md and docs/state-machine.md on real servers: gunicorn, Django, forks and reloaders."""
 
 from __future__ import annotations
 

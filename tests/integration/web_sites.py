@@ -1,4 +1,4 @@
-"""The sites of docs/web.md as files, servers that run them, and requests to those."""
+"""The sites of docs/web.md and docs/state-machine.md as files, servers that run them, and requests to those."""
 
 from __future__ import annotations
 
@@ -22,10 +22,15 @@ SETTINGS = {"DJANGO_SETTINGS_MODULE": "shop_settings"}
 
 
 def write_files_of_the_page(directory: Path) -> str:
-    """Write the examples of docs/web.md as files, with a free address for the node. Returns that address."""
+    """Write the example sites as files, with a free address for the node. Returns that address.
+
+    They are in docs/web.md, and in the section on web servers of docs/state-machine.md.
+    """
     (address,) = free_addresses(1)
     page = (ROOT / "docs" / "web.md").read_text()
-    for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
+    sections = (ROOT / "docs" / "state-machine.md").read_text().split("\n## ")
+    (section,) = [text for text in sections if text.startswith("Run a node in a web server\n")]
+    for code in re.findall(r"```python\n(.*?)```", page + section, re.DOTALL):
         name = re.match(r"# (\w+\.py)\n", code)
         assert name is not None, "each example begins with the name of its file"
         (directory / name[1]).write_text(code.replace("127.0.0.1:7001", address))
