@@ -66,6 +66,8 @@ PLAYED = {
 LANGUAGES = {"python", "console", "sh", "text", "toml", "nginx", "yaml", "ini"}
 OTHERS = {"audit", "my-alarm", "tasks", "web", "worker"}
 """Verbs of plugins."""
+SITE_PAGES = {"docs/operating-a-site.md", "docs/tutorial-operations.md"}
+"""Pages whose commands run in the directory of a site, which provides the defaults of their options."""
 
 
 class Block(NamedTuple):
@@ -89,7 +91,10 @@ def is_run_here(block: Block) -> bool:
     is_file = re.match(r"# [\w/]+\.py\n", block.text) and "```console" in PAGES[block.page]  # the tutorials run it
     whole_program = "make_raft_service(" in block.text  # tests/integration/test_services.py runs it
     needs_stubs = "RaftStub(" in block.text  # tests/integration/test_toolkit_pages.py runs it
-    return block.language == "python" and block.page not in PLAYED and not (is_file or whole_program or needs_stubs)
+    is_site = re.match(r"# (site_with_node|shop|shop_settings|shop_wsgi)\.py\n", block.text)
+    needs_server = is_site and block.page == "docs/state-machine.md"  # tests/integration/web_sites.py runs it
+    is_run_elsewhere = block.page in PLAYED or is_file or whole_program or needs_stubs or needs_server
+    return block.language == "python" and not is_run_elsewhere
 
 
 def test_every_code_block_names_its_kind() -> None:
@@ -147,7 +152,7 @@ def test_documented_commands_use_existing_verbs_options_and_files() -> None:
             program, *rest = words
             try:
                 if program.endswith("geraft") and rest[0] not in OTHERS:
-                    check_geraft(rest, has_site=block.page == "docs/operating-a-site.md")
+                    check_geraft(rest, has_site=block.page in SITE_PAGES)
                 elif program == "make":
                     assert {word for word in rest if "=" not in word} <= targets
                 elif program == "python" and "/" in rest[0]:

@@ -32,7 +32,7 @@ def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> N
     """Confirm the read at once if the leader's lease allows that. Otherwise queue it for the next heartbeat round.
 
     All waiting reads share that round. Where read leases are not in use, the round for a lease read asks the followers
-    for leases. These delay the next election, which a read lease does not.
+    for the leases on which the exclusive lease rests. These delay the next election, which a read lease does not.
     """
     if request.lease:
         if not raft.configuration.has_read_leases and not raft.read_lease.is_wanted(raft.now):
