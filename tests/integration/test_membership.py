@@ -215,12 +215,14 @@ def test_cluster_without_quorum_is_recovered_from_one_store(tmp_path: Path, stor
             cluster.kill(node)
         looked = geraft("recover", *data)
         assert "INCLUDING ACKNOWLEDGED WRITES" in looked
-        assert "nothing was changed" in looked
+        assert "this was only a check, so nothing was changed" in looked
         done = geraft("recover", *data, "--yes-i-accept-that-acknowledged-writes-may-be-lost")
         assert "Next steps" in done, done
         assert (" ".join(kind) in done) is (storage != "sqlite"), "how to start it again"
 
         address = cluster.address("n1")
+        assert f"Start this node at {address} with its usual command and options, but without --bootstrap" in done
+        assert f"--join {address} in place of --bootstrap" in done and "geraft serve" not in done
         old = {node: cluster.members.pop(node) for node in ("n2", "n3")}
         cluster.start(*old)
         with Client(list(old.values()), 30) as client:
