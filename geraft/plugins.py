@@ -115,9 +115,7 @@ def load_plugins(group: str = GROUP) -> list[Plugin]:
 
 def names(group: str) -> dict[str, str]:
     """Return {plugin name: package} for the plugins of the group that are not switched off. Loads no plugin."""
-    if "all" in _unwanted():
-        return {}
-    return {point.name: _package(point) for point in _points(group) if not _is_off(point)}
+    return {point.name: _package(point) for point in _wanted_points(group)}
 
 
 def find(group: str, name: str) -> Any:
@@ -207,6 +205,10 @@ def _points(group: str) -> list[EntryPoint]:
     from importlib.metadata import entry_points  # slow to import, and not needed by clients
 
     return sorted(entry_points(group=group), key=lambda point: point.name)
+
+
+def _wanted_points(group: str) -> list[EntryPoint]:
+    return [] if "all" in _unwanted() else [point for point in _points(group) if not _is_off(point)]
 
 
 def _package(point: EntryPoint) -> str:

@@ -103,7 +103,9 @@ def test_the_list_of_verbs_loads_none_of_them() -> None:
         "geraft.errors",
         "geraft.names",
         "geraft.plugins",  # lists the verbs of plugins
+        "geraft.admin.plugin_help",
     }
+    assert not [name for name in loaded if name.startswith("geraft_")]
     assert not loaded & {"grpc", "gevent", "google", "rich", "logging", "sqlite3"}
 
 

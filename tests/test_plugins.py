@@ -202,6 +202,46 @@ def test_process_without_plugins_does_not_search_for_any(installed: None, monkey
     assert plugins.names(plugins.STORES) == {}
 
 
+def listed_verbs() -> dict[str, str]:
+    """Return the verbs of plugins in `geraft --help`, with their summaries."""
+    result = CliRunner().invoke(main, ["--help"])
+    assert result.exit_code == 0, result.output
+    return dict(re.findall(r"^  (\w+)  +(.*)$", result.output.partition("Commands of plugins")[2], re.MULTILINE))
+
+
+@pytest.mark.parametrize(
+    ("source", "summary"),
+    [
+        (b'def ring():\n """Ring the\n bell, e.g. twice. Then wait."""', "Ring the bell, e.g. twice."),
+        (b'def ring():\n """\n Ring the bell\n\n Example"""', "Ring the bell"),
+        (b'pattern = "\\d"\ndef ring(): "Ring the bell."', "Ring the bell."),
+        (b"def ring(): pass", "Alarms for clusters"),
+        (b"from elsewhere import ring", "Alarms for clusters"),
+        (b"def ring(:", "Alarms for clusters"),
+        (b"\xff\0", "Alarms for clusters"),
+    ],
+)
+def test_help_describes_a_verb_without_importing_it(
+    installed: None, tmp_path: Path, recwarn: pytest.WarningsRecorder, source: bytes, summary: str
+) -> None:
+    (tmp_path / "an_alarm" / "verbs").mkdir(parents=True)
+    (tmp_path / "an_alarm" / "__init__.py").touch()
+    (tmp_path / "an_alarm" / "verbs" / "bell.py").write_bytes(source)
+    metadata = tmp_path / "a_geraft_plugin-1.0.dist-info"
+    (metadata / "METADATA").write_text("Name: a-geraft-plugin\nVersion: 1.0\nSummary: Alarms for clusters\n")
+    (metadata / "entry_points.txt").write_text("[geraft.verbs]\nring = an_alarm.verbs.bell:ring\n")
+    assert listed_verbs()["ring"] == summary
+    assert "an_alarm" not in sys.modules
+    assert not [warning for warning in recwarn if "escape" in str(warning.message)]
+
+
+@pytest.mark.parametrize("off", ["does", "all"])
+def test_help_omits_a_verb_that_is_switched_off(installed: None, monkeypatch: pytest.MonkeyPatch, off: str) -> None:
+    monkeypatch.setenv("GERAFT_PLUGINS_OFF", off)
+    assert "does" not in listed_verbs()
+    assert "a_geraft_plugin" not in sys.modules
+
+
 def test_plugin_verbs_are_listed_and_broken_ones_reported(installed: None) -> None:
     def run(*arguments: str) -> Result:
         return CliRunner().invoke(main, arguments)
@@ -209,12 +249,12 @@ def test_plugin_verbs_are_listed_and_broken_ones_reported(installed: None) -> No
     assert run("does").output == "done\n"
     assert "Says what it is for." in run("does", "--help").output
     assert "Show the state of the nodes" in run("status", "--help").output  # a plugin can't replace a verb of geraft
-    listed = run("--help").output.partition("Commands of plugins")[2]
-    assert re.findall(r"^  (\w+)  +Provided by a-geraft-plugin 1.0.$", listed, re.MULTILINE) == [
-        "absent",
-        "does",
-        "wrong",
-    ]
+    assert {
+        "absent": "Provided by a-geraft-plugin 1.0.",
+        "does": "Says what it is for.",
+        "wrong": "Provided by a-geraft-plugin 1.0.",
+    }.items() <= listed_verbs().items()
+    assert "status" not in listed_verbs()
     for verb, why in (("absent", "nowhere"), ("wrong", "click command"), ("none", "No such command")):
         result = run(verb)
         assert result.exit_code in (1, 2) and len(result.output.splitlines()) == 1 and why in result.output

@@ -168,9 +168,9 @@ class LazyVerbGroup(VerbGroup):
         )
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
-        from geraft.plugins import VERBS, names
+        from geraft.admin.plugin_help import verb_summaries
 
-        added = {name: f"Provided by {package}." for name, package in names(VERBS).items() if name not in self.commands}
+        added = {name: summary for name, summary in verb_summaries().items() if name not in self.commands}
         width = max(map(len, [*self.commands, *added]))
         for title, verbs in self._sections.items():
             with formatter.section(title):

@@ -283,7 +283,9 @@ def connect() -> None:
 )
 @click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="Maximum number of commands.")
 def verb(words: tuple[str, ...], path: Path, limit: int) -> None:
-    """Print the newest committed commands. With WORDS, print only the commands that contain all of these words.
+    """Search the audit trail.
+
+    Prints the newest committed commands. With WORDS, prints only the commands that contain all of these words.
 
     \b
     Example

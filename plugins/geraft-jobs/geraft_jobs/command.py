@@ -43,7 +43,7 @@ def worker(
     app: str | None,
     until_empty: bool,
 ) -> None:
-    """Run the tasks that these modules define with geraft_jobs.task, until SIGTERM or Ctrl-C.
+    """Run background tasks until SIGTERM or Ctrl-C. The given modules define the tasks with geraft_jobs.task.
 
     Start as many workers as you like, on any machine. GERAFT_DIRECTORY names the directory of the node on this machine,
     unless the modules call geraft_jobs.use. Django is set up if DJANGO_SETTINGS_MODULE is set.

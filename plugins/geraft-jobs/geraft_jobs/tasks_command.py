@@ -47,8 +47,9 @@ class TasksGroup(VerbGroup):
 
 @click.group(cls=TasksGroup)
 def tasks() -> None:
-    """Show the queues and the failed tasks of geraft_jobs.task, django.tasks and Celery, and queue failed tasks
-    again.
+    """Show task queues, and queue failed tasks again.
+
+    The command shows the queues and the failed tasks of geraft_jobs.task, django.tasks and Celery.
 
     Without a command, it shows the queues. Without --seeds, GERAFT_DIRECTORY names the node, as for geraft worker.
 

@@ -54,7 +54,7 @@ def without_bodies_for_head(page: Callable[..., Iterable[bytes]]) -> Callable[..
 @click.option("--try", "tries", is_flag=True, help="Start three local nodes that end with this command.")
 @click.option("--open", "opens", is_flag=True, help="Open the page in the browser.")
 def web(seeds: tuple[str, ...], group: str, port: int, tries: bool, opens: bool) -> None:
-    """Serve the page of a cluster to the browsers of this machine, until Ctrl-C.
+    """Serve the status page of a cluster on this machine. The command runs until Ctrl-C.
 
     Every node has the same page on its own port. This command is for clusters with TLS: it uses your certificate, so
     your browser needs none, and you have the rights of its role. The printed URL contains a key, without which requests
