@@ -106,9 +106,9 @@ def steps_of(page: str) -> list[Step]:
 
 
 def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) -> None:
-    """The site is that of the page about operations, on one machine and with a continuous backup."""
+    """The site is that of the tutorial on operations, on one machine and with a continuous backup."""
     pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
-    site = (ROOT / "docs" / "operating-a-site.md").read_text().partition("\n## The site's commands")[0]
+    site = (ROOT / "docs" / "tutorial-operations.md").read_text().partition("\n## Grow to three machines")[0]
     site = site.replace("GERAFT_ROLE=spawn", "GERAFT_ROLE=spawn GERAFT_BACKUP_URL=$PWD/bucket")
     mistake = """
 <!-- run: sleep 1; date '+%F %T.%N' > before; sleep 1; python manage.py dbshell "DELETE FROM wall_note" -->
@@ -125,7 +125,7 @@ def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) ->
     run_page(site + mistake + page + end, tmp_path)
 
 
-PAGES_IN_CI = ("operating-a-site", "tutorial-django", "tutorial-flask", "tutorial-state-machine")
+PAGES_IN_CI = ("tutorial-django", "tutorial-flask", "tutorial-operations", "tutorial-state-machine")
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ PAGES_IN_CI = ("operating-a-site", "tutorial-django", "tutorial-flask", "tutoria
 def test_tutorial_commands_print_the_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    framework = "django" if name == "operating-a-site" else name.removeprefix("tutorial-")
+    framework = "django" if name == "tutorial-operations" else name.removeprefix("tutorial-")
     if framework in ("flask", "django", "jobs"):
         pytest.importorskip(f"geraft_{framework}", reason="make .venv/dev installs it")
     if framework == "jobs":
@@ -152,7 +152,7 @@ def test_tutorial_commands_print_the_documented_output(
 def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(tmp_path: Path) -> None:
     """The site keeps its notes in a list, so this run also replaces, restores and recovers a structure."""
     pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
-    page = (ROOT / "docs" / "operating-a-site.md").read_text()
+    page = (ROOT / "docs" / "tutorial-operations.md").read_text()
     page = re.sub(r"```python\n.*?```", "", page, flags=re.DOTALL)
     page = re.sub(r"```console\n\$ django-admin .*\n```", "", page)
     page = re.sub(r"\$ python manage.py (makemigrations|migrate) .*\n", "", page)
