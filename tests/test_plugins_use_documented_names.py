@@ -68,7 +68,7 @@ def documented() -> set[str]:
         for section in re.split(r"\n###? ", file.read_text()):
             if module := re.match(r"(geraft\.\S+)\n", section):
                 names.add(module[1])
-            elif heading := re.match(r"(\w+) `(\S+)`\n", section):
+            elif heading := re.match(r"(\w+) `(geraft\.\S+)`\n", section):
                 names.add(heading[2])
                 if heading[1] == "class":
                     names.update(documented_members(heading[2], section))

@@ -2,23 +2,39 @@
 
 from __future__ import annotations
 
-import inspect
-import pkgutil
+import json
 import re
+import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-import geraft
-
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 
-from tools.reference.documents import DIRECTORY, definition_of, generate
+from tools.reference.documents import DIRECTORY, Omitted, definition_of, generate
 from tools.reference.prose import markdown
+from tools.reference.sources import load
 
 FILES = {path.name: path.read_text(encoding="utf-8") for path in DIRECTORY.glob("*.md")}
 KINDS = {path: kind for text in FILES.values() for kind, path in re.findall(r"^### (\w+) `(.+)`$", text, re.MULTILINE)}
+PRINT_PARAMETERS = """
+import inspect, json, pkgutil, sys
+
+if sys.argv[1] == "geraft_django":
+    from django.conf import settings
+    settings.configure()
+found = {}
+for path, has_parameters in json.load(sys.stdin).items():
+    value = pkgutil.resolve_name(":".join(path.rsplit(".", 1)))
+    if has_parameters and isinstance(value, type) and "deconstruct" in vars(value):
+        value = value.__init__  # Django's @deconstructible adds a __new__ that takes any arguments
+    names = inspect.signature(value).parameters if has_parameters else []
+    found[path] = [name for name in names if name[0] != "_" and name != "self"]
+print(json.dumps(found))
+"""
+each_package = pytest.mark.parametrize("package", ["geraft", "geraft_django", "geraft_flask"])
 
 
 @pytest.mark.interpreter
@@ -29,20 +45,38 @@ def test_reference_is_current() -> None:
     assert FILES.keys() == generated.keys(), "delete the files that `make reference` does not write"
 
 
-def test_every_name_of_the_package_is_described() -> None:
-    missing = [name for name in geraft.__all__ if f"geraft.{name}" not in KINDS]
+@each_package
+def test_every_name_of_the_package_is_described(package: str) -> None:
+    missing = [name for name in load(package).public_names() if f"{package}.{name}" not in KINDS]
     assert not missing, "add these names to docs/reference/contents.toml, and run `make reference`"
 
 
+@pytest.mark.parametrize(("owner", "name"), [("geraft.web", "NOW"), ("geraft.RaftNode", "ask_feed")])
+def test_omitted_name_is_not_described_but_must_exist(owner: str, name: str) -> None:
+    assert [file for file, text in FILES.items() if f".{name}`" in text] == []
+    with pytest.raises(LookupError, match=r"omits \['removed'\]"):
+        Omitted({owner: [name, "removed"]})
+
+
+def described_parameters(path: str) -> list[str]:
+    shown = definition_of(path).parameters() if KINDS[path] in ("class", "function") else []
+    return [each.partition(":")[0].lstrip("*") for each in shown if each not in ("*", "/")]
+
+
 @pytest.mark.slow
-def test_described_names_can_be_imported_and_have_the_described_parameters() -> None:
-    """The generator only parses the sources, so it could misread a decorator or the order of base classes."""
+@each_package
+def test_described_names_can_be_imported_and_have_the_described_parameters(package: str) -> None:
+    """The generator only parses the sources, so it could misread a decorator or the order of base classes.
+
+    A child process imports the names, because the plugin for Django needs settings and patches the framework.
+    """
     assert len(KINDS) > 400
-    for path, kind in KINDS.items():
-        value = pkgutil.resolve_name(":".join(path.rsplit(".", 1)))
-        if kind in ("class", "function") and (shown := definition_of(path).parameters()):
-            names = [each.partition(":")[0].lstrip("*") for each in shown if each not in ("*", "/")]
-            assert names == [name for name in inspect.signature(value).parameters if name[0] != "_"], path
+    described = {path: described_parameters(path) for path in KINDS if path.startswith(f"{package}.")}
+    if package == "geraft_django" and not find_spec("django.tasks"):  # before Django 6
+        del described["geraft_django.tasks.GeraftTasks"]
+    command = [sys.executable, "-c", PRINT_PARAMETERS, package]
+    printed = subprocess.check_output(command, input=json.dumps(described), text=True, timeout=120)
+    assert json.loads(printed) == described
 
 
 @pytest.mark.parametrize("name", sorted(FILES))

@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from .prose import markdown, without_map_of_files, wrap
-from .sources import ROOT, Definition, declaration, find, load
+from .sources import ROOT, Definition, declaration, find, load, source_files
 
 DIRECTORY = ROOT / "docs" / "reference"
-NOTICE = """`make reference` generates this file from the docstrings in `geraft/` and from
-`docs/reference/contents.toml`. To change the text, edit those sources."""
+NOTICE = """`make reference` generates this file from the docstrings and from `docs/reference/contents.toml`. To change
+the text, edit those sources."""
+LINK_TO_INDEX = "The [index of the API](index.md) lists the other pages, and explains the terms."
 SIGNATURE_WIDTH = 100
 METHODS_WITHOUT_LIST_MAX = 5
 SHOWN_DECORATORS = {"abstractmethod", "classmethod", "staticmethod", "contextmanager", "pytest.fixture"}
@@ -26,14 +27,31 @@ class Section:
     title: str
     text: str = ""
     module: str = ""
-    names: list[str] = field(default_factory=list)
+    names: list[str] | None = None
 
-    def paths(self) -> list[str]:
+    def paths(self, omitted: Omitted) -> list[str]:
         paths = []
-        for name in self.names or [f"{self.module}.*"]:
+        for name in [f"{self.module}.*"] if self.names is None else self.names:
             module = name.removesuffix(".*")
             paths += [name] if module == name else [f"{module}.{each}" for each in load(module).public_names()]
-        return paths
+        return [path for path in paths if path not in omitted.paths]
+
+
+class Omitted:
+    """The table [omitted] of contents.toml. Raises LookupError if it lists a name that does not exist."""
+
+    def __init__(self, names_by_owner: dict[str, list[str]]) -> None:
+        self.paths = {f"{owner}.{name}" for owner, names in names_by_owner.items() for name in names}
+        self.members: dict[Definition, list[str]] = {}
+        for owner, names in names_by_owner.items():
+            if owner in source_files():
+                missing = [name for name in names if not load(owner).find(name)]
+            else:
+                definition = definition_of(owner)
+                self.members[definition] = names
+                missing = [name for name in names if not any(name in each.members for each in definition.ancestry)]
+            if missing:
+                raise LookupError(f"docs/reference/contents.toml omits {missing}, which {owner} does not define")
 
 
 def definition_of(path: str) -> Definition:
@@ -88,7 +106,7 @@ class Document:
     name: str
     homes: dict[Definition, tuple[str, str]]
     """The file and the import path under which each definition is described."""
-    hidden: dict[str, list[str]]
+    omitted: Omitted
     opaque: list[str]
     notes: dict[str, str]
     method_headings: dict[Definition, str] = field(default_factory=dict)
@@ -99,20 +117,20 @@ class Document:
         return f"[`{definition.name}`]({'' if file == self.name else file}{anchor(heading_of(path))})"
 
     def blocks(self, title: str, text: str, sections: list[Section]) -> Iterator[str]:
-        yield from (f"# {title}", wrap(text), wrap(NOTICE), "## Contents")
+        yield from (f"# API: {title}", wrap(f"{text} {LINK_TO_INDEX}"), wrap(NOTICE), "## Contents")
         yield "\n".join(map(self.contents_item, sections))
         for section in sections:
             yield f"## {section.title}"
             yield from map(wrap, section.text.split("\n\n"))
             if section.module:
                 yield markdown(without_map_of_files(load(section.module).doc))
-            for path in section.paths():
+            for path in section.paths(self.omitted):
                 yield f"### {heading_of(path)}"
                 yield from self.describe(path)
 
     def contents_item(self, section: Section) -> str:
-        links = ", ".join(self.link(definition_of(path)) for path in section.paths())
-        return wrap(f"**[{section.title}]({anchor(section.title)})**: {links}", "- ")
+        links = ", ".join(self.link(definition_of(path)) for path in section.paths(self.omitted))
+        return wrap(f"**[{section.title}]({anchor(section.title)})**" + (links and f": {links}"), "- ")
 
     def describe(self, path: str) -> Iterator[str]:
         definition, kind = definition_of(path), kind_of(path)
@@ -148,12 +166,12 @@ class Document:
         for owner in (each for each in reversed(definition.ancestry) if each.name not in self.opaque):
             for name, member in owner.members.items():
                 found[name] = member, member.doc or (found[name][1] if name in found else "")
-        hidden = {each.members[name].name for each in definition.ancestry for name in self.hidden.get(each.name, [])}
+        omitted = {name for each in definition.ancestry for name in self.omitted.members.get(each, [])}
         is_enum = any(base.endswith("Enum") for base in definition.bases)
         return {
             name: (member, doc)
             for name, (member, doc) in found.items()
-            if member.is_public and member.name not in hidden
+            if member.is_public and name not in omitted
             if doc or name in definition.fields or (is_enum and member.value)
         }
 
@@ -187,17 +205,24 @@ def facts(member: Definition, doc: str) -> tuple[object, ...]:
     return doc, member.parameters(), member.default
 
 
+def index(introduction: str, titles: dict[str, str]) -> str:
+    """Return the first page of the reference. `titles` has the title of each other file by its name."""
+    links = "\n".join(f"- [{title}]({name})" for name, title in titles.items())
+    return "\n\n".join(["# The Python API", *map(wrap, introduction.split("\n\n")), links, wrap(NOTICE)]) + "\n"
+
+
 def generate() -> dict[str, str]:
     """Return the text of each file by its name."""
     contents = tomllib.loads((DIRECTORY / "contents.toml").read_text(encoding="utf-8"))
     sections = {file["name"]: [Section(**each) for each in file["section"]] for file in contents["file"]}
+    omitted = Omitted(contents["omitted"])
     homes: dict[Definition, tuple[str, str]] = {}
     for name, of_file in sections.items():
-        for path in (path for section in of_file for path in section.paths()):
+        for path in (path for section in of_file for path in section.paths(omitted)):
             homes.setdefault(definition_of(path), (name, path))
-    texts = {}
+    texts = {"index.md": index(contents["introduction"], {file["name"]: file["title"] for file in contents["file"]})}
     for file in contents["file"]:
-        document = Document(file["name"], homes, contents["hidden"], contents["opaque"], contents["notes"])
+        document = Document(file["name"], homes, omitted, contents["opaque"], contents["notes"])
         blocks = document.blocks(file["title"], file["text"], sections[document.name])
         texts[document.name] = "\n\n".join(filter(None, blocks)) + "\n"
     return texts

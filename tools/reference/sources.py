@@ -1,4 +1,4 @@
-"""The modules, classes, functions and variables of geraft, as its source files define them."""
+"""The modules, classes, functions and variables of geraft and its plugins, as their source files define them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+PACKAGES = [ROOT / "geraft", ROOT / "plugins/geraft-django/geraft_django", ROOT / "plugins/geraft-flask/geraft_flask"]
 
 
 class Module:
@@ -83,7 +84,10 @@ class Definition:
     def annotation(self) -> str:
         """The type of a variable, or the return type of a function."""
         node = getattr(self.node, "annotation", None) or getattr(self.node, "returns", None)
-        return ast.unparse(node) if node else ""
+        match self.value:
+            case ast.Call(func=ast.Name("cast"), args=[kind, _]):
+                node = kind
+        return ast.unparse(node).removeprefix("late.") if node else ""  # geraft_django.late only delays imports
 
     @property
     def value(self) -> ast.expr | None:
@@ -100,6 +104,8 @@ class Definition:
             case ast.Call(func=ast.Name("field"), keywords=keywords):
                 given = {each.arg: self.module.show_value(each.value) for each in keywords}
                 return f"{given['default_factory']}()" if "default_factory" in given else given.get("default", "")
+            case ast.Call(func=ast.Name("cast")):  # a proxy, for which only the type matters
+                return ""
             case ast.Call(func=ast.Name("_fixed" | "_tunable"), args=[value]):  # the fields of Config
                 return self.module.show_value(value)
         return self.module.show_value(self.value) if self.value else ""
@@ -214,8 +220,11 @@ def docstring_of_variable(value: ast.expr | None, following: ast.stmt | None) ->
 @cache
 def source_files() -> dict[str, Path]:
     """Return the file of each module. Asking the file system would confuse geraft.Config and geraft.config on macOS."""
-    paths = (ROOT / "geraft").rglob("*.py")
-    return {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
+    return {
+        ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__"): path
+        for package in PACKAGES
+        for path in package.rglob("*.py")
+    }
 
 
 @cache

@@ -81,13 +81,13 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     LOCATION names the cache, because a site may have several. Sites with different secret keys get separate caches.
 
-    OPTIONS:
+    The cache accepts these OPTIONS:
 
-    MAX_ENTRIES: the maximum number of items; 10,000 by default, 0 for no limit.
-    CULL_FREQUENCY: the same as in Django's caches.
-    TIMEOUT_SECONDS: the time limit of a call to the cluster.
-    CONSISTENCY: "linearizable", "lease" or "stale"; by default that of the site.
-    BATCH_FILLS: write the sets that follow misses in a GET or HEAD request as one entry. Needs GeraftMiddleware.
+    - MAX_ENTRIES: the maximum number of items; 10,000 by default, 0 for no limit.
+    - CULL_FREQUENCY: the same as in Django's caches.
+    - TIMEOUT_SECONDS: the time limit of a call to the cluster.
+    - `CONSISTENCY`: "linearizable", "lease" or "stale"; by default that of the site.
+    - BATCH_FILLS: write the sets that follow misses in a GET or HEAD request as one entry. Needs GeraftMiddleware.
 
     A timeout is real time: it also runs while the cluster is stopped, or while its machines sleep.
 
@@ -95,7 +95,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     can neither run code in a worker, nor move a value to another key, such as another visitor's session. A value counts
     as missing if it was signed with another secret or for another cache key.
 
-    The methods that Django's cache interface lacks have the same arguments and results as in django-redis.
+    The class has all methods of Django's cache interface. Its further methods have the same arguments and results as in
+    django-redis.
     """
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
@@ -239,13 +240,17 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         thread_local: bool = True,
         lease_seconds: float = 15.0,
     ) -> late.CacheLock:
-        """Return a lock for all processes of the cluster: with cache.lock("report"): ...
+        """Return a lock for all processes of the cluster.
+
+            with cache.lock("report"):
+                ...
 
         timeout: the number of seconds after which an acquired lock is released automatically. With None, the lock is
         held as long as its holder lives, and is released lease_seconds after the holder has died.
-        blocking, blocking_timeout: whether and how long to wait for another holder. If the lock is not acquired, a with
-        block raises LockError.
+        blocking, blocking_timeout: whether and how long to wait for another holder. If the lock is not acquired, a
+        `with` block raises LockError.
         sleep: ignored, because a release wakes the waiters.
+        thread_local: whether only the thread that has acquired the lock owns it.
 
         While the cluster can't be reached, acquiring the lock raises the same errors as any call, such as NoLeader.
         """
@@ -270,7 +275,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return None if milliseconds is None else (milliseconds + 500) // 1000
 
     def pttl(self, key: str, version: int | None = None) -> int | None:
-        """Like ttl, in milliseconds."""
+        """Return the milliseconds until the key expires; None if it never does, 0 if it is missing."""
         made_key = self.make_and_validate_key(key, version)
         seconds = _seconds_left(self._cache, made_key)
         if seconds:
@@ -281,20 +286,23 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return None if seconds is None else round(seconds * 1000)
 
     def expire(self, key: str, timeout: Any, version: int | None = None) -> bool:
-        """Let the key expire after `timeout`, seconds or a timedelta. 0 or less deletes it."""
+        """Let the key expire after `timeout`, and return whether the key exists.
+
+        timeout: seconds or a timedelta. A value of 0 or less deletes the key, and None removes its timeout.
+        """
         return self.touch(key, timeout.total_seconds() if isinstance(timeout, timedelta) else timeout, version)
 
     def pexpire(self, key: str, timeout: Any, version: int | None = None) -> bool:
-        """Like expire, in milliseconds."""
+        """Set the timeout like expire(), but read a number as milliseconds."""
         is_number = timeout is not None and timeout is not DEFAULT_TIMEOUT and not isinstance(timeout, timedelta)
         return self.expire(key, timeout / 1000 if is_number else timeout, version)
 
     def expire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
-        """Let the key expire at a datetime or Unix time, by the clock of this machine."""
+        """Let the key expire at a datetime or Unix time, by this machine's clock. Return whether the key exists."""
         return self.touch(key, (when.timestamp() if isinstance(when, datetime) else when) - time.time(), version)
 
     def pexpire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
-        """Like expire_at, in milliseconds."""
+        """Set the time of expiry like expire_at(), but read a number as milliseconds."""
         return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
 
     def persist(self, key: str, version: int | None = None) -> bool:
@@ -305,6 +313,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     # Keys that match a glob pattern of Redis. itersize is ignored: the nodes limit the size of their answers.
 
     def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match the glob pattern `search`. The costs are those of iter_keys()."""
         return list(self.iter_keys(search, version=version))
 
     def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:

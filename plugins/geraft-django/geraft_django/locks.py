@@ -21,7 +21,7 @@ from geraft.watches.notifications import wait_for
 
 
 class LockError(RuntimeError, ValueError):
-    """A with block could not acquire the lock in time, or the caller does not hold the lock."""
+    """A `with` block could not acquire the lock in time, or the caller does not hold the lock."""
 
 
 class LockNotOwnedError(LockError, LeaseLost):
@@ -41,7 +41,7 @@ class ViewLock(Lock):
 class CacheLock(ViewLock):
     """A lock without a timeout: it is held until it is released, or until lease_seconds after its holder has died.
 
-    blocking, blocking_timeout: the defaults of acquire, which also apply to a with block.
+    blocking, blocking_timeout: the defaults of acquire(), which also apply to a `with` block.
     thread_local: whether only the thread that has acquired the lock owns it.
     """
 

@@ -59,7 +59,9 @@ def store() -> late.Structures: ...
 @overload
 def store(kind: type[Object]) -> Object: ...
 def store(kind: type[Any] | None = None) -> Any:
-    """Return the cluster's replicated object: store().dict("accounts"), store().lock("report") ...
+    """Return the cluster's replicated object, which is a Structures object by default.
+
+        store().dict("accounts")["ann"] = 500
 
     kind: your own class, if the setting APP names one. It gives editors and type checkers the type of the result.
 

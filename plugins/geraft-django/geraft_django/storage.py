@@ -39,6 +39,10 @@ logger = logging.getLogger("geraft.uploads")
 class GeraftStorage(Storage):  # type: ignore[misc]
     """A storage for files in the site's cluster. While the site's tests run, it keeps them in memory instead.
 
+        STORAGES = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}, "staticfiles": ...}
+
+    The class has the methods of Django's storages. Its arguments are the keys of the storage's OPTIONS:
+
     database: the name of the database in the cluster. Storages with the same name have the same files.
     base_url: the URL at which `serve` is installed; by default MEDIA_URL.
     bytes_max: the size limit of a file. A larger one raises CommandTooLarge.
@@ -102,7 +106,10 @@ class GeraftStorage(Storage):  # type: ignore[misc]
         return self.uploads.save(_cleaned(name), parts, **options)
 
     def get_available_name(self, name: str, max_length: int | None = None) -> Any:
-        """Also shorten a name that has too many bytes for a file system. Django's max_length counts characters."""
+        """Return a name for a new file, as Django's storages do.
+
+        Also shortens a name that has too many bytes for a file system, because max_length only counts characters.
+        """
         name = str(name).replace("\\", "/")
         if not fits(name) and not (self.allow_overwrite and self.exists(name)):
             name = shortened(name)
@@ -243,6 +250,8 @@ def _warn_of_unclosed_file(name: str) -> None:
 @require_safe  # type: ignore[untyped-decorator]
 def serve(request: http.HttpRequest, name: str, storage: str = "default") -> http.HttpResponseBase:
     """Respond with a file, or with one range of it. The view checks no permissions.
+
+        urlpatterns = [..., re_path(r"^media/(?P<name>public/.+)", serve)]
 
     Anybody gets every file whose name the URL pattern accepts. A name with the component ".." becomes a 404, so that it
     can't leave the folder with which it begins.

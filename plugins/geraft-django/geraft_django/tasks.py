@@ -2,6 +2,8 @@
 
 TASKS = {"default": {"BACKEND": "geraft_django.tasks.GeraftTasks"}}
 python manage.py geraft_worker
+
+The command `geraft tasks` of geraft-jobs depends on the names of the structures and on the form of the results.
 """
 
 from __future__ import annotations
@@ -55,15 +57,20 @@ outage."""
 
 
 class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
-    """Stores tasks with priorities, earliest start times and results, in the cluster of the setting GERAFT.
+    """A backend for the tasks of Django 6, with priorities, earliest start times and results.
+
+        TASKS = {"default": {"BACKEND": "geraft_django.tasks.GeraftTasks"}}
+
+    The tasks are stored in the site's cluster, and `manage.py geraft_worker` runs them.
 
     A task normally runs once. If its worker dies, another worker runs it again. After ATTEMPTS_MAX such attempts the
     task is FAILED. A task that raises an exception, including SystemExit, is FAILED at once. A task that a worker can't
     import waits for another worker.
 
-    OPTIONS: RESULT_SECONDS, ATTEMPTS_MAX.
+    The backend accepts these OPTIONS:
 
-    The command `geraft tasks` of geraft-jobs depends on the names of the structures and on the form of the results.
+    - RESULT_SECONDS: how long results are kept; one day by default.
+    - ATTEMPTS_MAX: the maximum number of times that a task is started; 3 by default.
 
     If a worker loses its lease, a second worker may run the same task. Before the first worker stores a failure, it
     checks that the task is not SUCCESSFUL. The check and the write are not atomic, so a success between them is
@@ -111,6 +118,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         return found
 
     def get_result(self, result_id: str) -> TaskResult:
+        """Return the present state of a task. Raises TaskResultDoesNotExist if the id is unknown or has expired."""
         held = self._results.get(result_id)
         if held is None:
             raise TaskResultDoesNotExist(result_id)

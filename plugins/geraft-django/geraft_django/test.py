@@ -25,6 +25,7 @@ class GeraftTestMixin:
     """
 
     cluster: MemoryCluster[Any]
+    """The cluster that the tests of the class share."""
 
     @staticmethod
     @contextmanager

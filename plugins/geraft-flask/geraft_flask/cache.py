@@ -107,9 +107,12 @@ class _Items(NamedTuple):
 class GeraftCache(BaseCache):
     """A cache in the cluster, which all processes share and which survives the loss of any of them.
 
+    The class has the methods of cachelib's caches, such as get(), set() and delete().
+
     name: the name of the cache. Sites with different secret keys get separate caches under the same name.
     store: the Structures object that holds the cache, by default the object of the current site. If you pass a store,
     all sites that use the same name share one cache.
+    default_timeout: the lifetime in seconds of an item that is set without a timeout; 0 for no expiry.
     maxsize: the number of items above which the oldest ones are removed; 0 for no limit.
     secret_key: the key that signs the values. The default is the site's SECRET_KEY, or no key if you pass a store.
     signed_only: treat values without a valid signature as missing, including values written by releases before 0.3.0.

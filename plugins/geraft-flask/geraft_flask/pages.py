@@ -19,6 +19,11 @@ if TYPE_CHECKING:
 
 pages = Blueprint("geraft", __name__, url_prefix="/geraft")
 """The blueprint for app.register_blueprint(pages). Do not publish these pages: status and metrics name your machines.
+
+- `/geraft/ready` responds with 200 if this machine's node can serve requests, and with 503 otherwise.
+- `/geraft/health` responds with 200 while the process runs.
+- `/geraft/status` responds with the status of the node, as JSON.
+- `/geraft/metrics` responds with the metrics for Prometheus. It needs geraft-prometheus.
 """
 
 

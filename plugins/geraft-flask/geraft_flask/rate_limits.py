@@ -37,6 +37,7 @@ except ImportError:  # limits before 4.1 has no sliding window counter
 
 
 STORAGE_URI = "geraft://"
+"""The value of RATELIMIT_STORAGE_URI that selects GeraftStorage. Importing geraft_flask registers the scheme."""
 
 
 class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):

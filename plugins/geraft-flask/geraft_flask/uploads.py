@@ -21,7 +21,11 @@ def files(bytes_max: int | str = BYTES_MAX) -> Uploads:
 
 
 def save(name: str, source: IO[bytes], *, overwrite: bool = False, bytes_max: int | str = BYTES_MAX) -> str:
-    """Store the rest of the source, and return the normal form of the name. Raises FileExistsError, CommandTooLarge."""
+    """Store the source from its present position to its end, and return the normal form of the name.
+
+    overwrite: whether to replace a file of the same name. Otherwise such a file causes FileExistsError.
+    bytes_max: the size limit of the file. A larger file causes CommandTooLarge.
+    """
     return files(bytes_max).save(name, iter(lambda: source.read(CHUNK_BYTES), b""), overwrite=overwrite)
 
 
