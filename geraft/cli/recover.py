@@ -84,15 +84,17 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool, accep
             "  2. Start the site on this machine, then on the others, which join with empty directories."
         )
         return
-    address = after.configuration.members[after.identity.node_id].address
-    options = "" if kind == "sqlite" else f" It needs --storage {kind}."
+    node_id = after.identity.node_id
+    address = after.configuration.members[node_id].address
+    options = "" if kind == "sqlite" else f" --storage {kind}"
     click.echo(
         "Next steps:\n"
-        f"  1. Start this node at {address} with its usual command and options, but without --bootstrap or --join."
+        f"  1. Start it, without --bootstrap: geraft serve --id {node_id} --listen {address} --data-dir {data_dir}"
         f"{options}\n"
         "  2. Move the data directories of the other nodes away. They belong to the old cluster and are rejected.\n"
-        "  3. Start each other node with its usual command and options, but with its own --id and --listen,"
-        f" and with --join {address} in place of --bootstrap."
+        "  3. Start the other nodes with new directories:"
+        f" geraft serve --id NAME --listen HOST:PORT --data-dir DIR --join {address}\n"
+        "Add the other options that the nodes had before, especially --app."
     )
 
 

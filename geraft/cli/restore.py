@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -24,6 +25,7 @@ from geraft.admin.command import (
     is_site_from_environment,
     missing_app,
     tls_option,
+    typed_app_name,
 )
 from geraft.cli.backup_files import key_option
 from geraft.cli.history import Moment, moment_in_backup
@@ -38,6 +40,7 @@ from geraft.client.gateway import Gateway
 from geraft.common.urls import without_secrets
 from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeFull, StorageForeign, Unreachable
+from geraft.names import is_loopback, split_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.storage import LOG_NAMES
@@ -126,9 +129,9 @@ def restore(
     time of --at is taken. The entries of a continuous backup are applied to it, up to that time. The command prints the
     moment that it has reached.
 
-    Use the same moment, --bootstrap and --cluster-name for all nodes, then start them with their usual command and
-    options. The result is a new cluster: running nodes of the old one can't join it. The directory holds a node only
-    once the restore is complete. If the command is interrupted, repeat it.
+    Use the same moment, --bootstrap and --cluster-name for all nodes, then start them with geraft serve. The result is
+    a new cluster: running nodes of the old one can't join it. The directory holds a node only once the restore is
+    complete. If the command is interrupted, repeat it.
 
     For a site, the variables GERAFT_DIRECTORY, GERAFT_MEMBERS and GERAFT_BACKUP_URL replace the options and the source.
 
@@ -176,19 +179,35 @@ def restore(
                 name = class_name_in(moment.chunks())
                 raise (_missing_class(name) if name else missing_app(without_secrets(source))) from error
             raise
+    start = _how_to_start(node_id, voters[node_id], data_dir, storage)
+    if current_site() is not None:
+        start = f"start the site, whose members are {', '.join(sorted(voters))}"
+    click.echo(f"{data_dir} holds node {node_id} with the state after entry {moment.last_entry.index}; {start}")
     others = f"; restore the other nodes with --at {local_time(moment.at)}" if len(voters) > 1 and moment.log else ""
     if at is not None or moment.log is not None:  # else the moment is that of the backup
         click.echo(moment.describe(at) + others)
-    start = "start it with its usual command and options"
-    if site is not None:
-        start = f"start the site, whose members are {', '.join(sorted(voters))}"
-    click.echo(f"{data_dir} holds node {node_id} with the state after entry {moment.last_entry.index}; {start}")
     if site is not None and site.is_alone and _is_assumed("voters"):
         click.echo(
             "geraft: GERAFT_MEMBERS is not set, so this node is a cluster of its own. If the site has more machines,"
             " move the directory away, and restore each machine with that variable",
             err=True,
         )
+
+
+def _how_to_start(node_id: str, address: str, data_dir: Path, storage: str) -> str:
+    """Return advice that ends with the command that starts the restored node.
+
+    The command has no --bootstrap, with which it would create an empty cluster if it ran in another directory.
+    """
+    command = ["geraft", "serve", "--id", node_id, "--data-dir", str(data_dir)]
+    if storage != "sqlite":
+        command += ["--storage", storage]
+    if app_name := typed_app_name():
+        command += ["--app", app_name]
+    has_credentials = current_credentials() is not None and not _is_typed("tls_dir")
+    if has_credentials or is_loopback(split_address(address)[0]):
+        return f"start it with {shlex.join(command)}"
+    return f"set GERAFT_SECRET or GERAFT_TLS_DIR, and start it with {shlex.join(command)}"
 
 
 def _missing_class(name: str) -> Failed:

@@ -1,4 +1,4 @@
-"""Following the advice of `geraft restore` brings the data back."""
+"""The options and commands that `geraft restore` suggests work as they are printed."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def count_up(store: Any) -> int:
     ("name", "storage", "has_database"),
     [("Tally", "file", False), ("Structures", "sqlite", False), ("Kiosk", "sqlite", True)],
 )
-def test_suggested_option_and_usual_command_bring_the_data_back(
+def test_suggested_option_and_command_bring_the_data_back(
     geraft: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, storage: str, has_database: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -64,19 +64,18 @@ def test_suggested_option_and_usual_command_bring_the_data_back(
             with closing(import_module("geraft.db").connect(store)) as db:
                 db.execute("CREATE TABLE notes (text)")
         assert geraft("backup", "monday", "--seeds", address).returncode == 0
-    options = shlex.split(f"--id n1 --data-dir 'new n1' --bootstrap n1={address} --storage {storage}")
+    restore = shlex.split(f"restore monday --id n1 --data-dir 'new n1' --bootstrap n1={address} --storage {storage}")
 
-    refused = geraft("restore", "monday", *options)
+    refused = geraft(*restore)
     assert_one_line(refused.stderr)
     assert f"the backup is of the class {name}:" in refused.stderr
     assert refused.returncode == 1 and not Path("new n1").exists()
 
     (app,) = re.findall(r"--app ([\w.:]+)", refused.stderr)
-    options += ["--app", app.replace("MODULE", "restored_classes")]
-    restored = geraft("restore", "monday", *options)
+    restored = geraft(*restore, "--app", app.replace("MODULE", "restored_classes"))
     assert restored.returncode == 0, restored.stderr
-    assert restored.stdout.endswith("; start it with its usual command and options\n")
 
+    options = shlex.split(restored.stdout.partition("start it with geraft serve ")[2])
     with serving(*options, directory=tmp_path) as process:
         ready_line(process)
         with Client([address]) as client:

@@ -101,8 +101,8 @@ def test_command_line_with_a_target_ignores_the_site(run: Run, monkeypatch: pyte
         run("kv put color green", SEEDS=address)
         assert address in run(f"status --seeds={address}") and address in run("status", SEEDS=address)
         run(f"backup monday --node {address} --seeds {address}")
-    assert "its usual command" in run(f"restore monday --id a --data-dir a --bootstrap a={address}")
-    assert "its usual command" in run(f"recover --data-dir a {ACCEPT}")
+    assert "geraft serve" in run(f"restore monday --id a --data-dir a --bootstrap a={address}")
+    assert "geraft serve" in run(f"recover --data-dir a {ACCEPT}")
     assert "other" in run("log dump other")
     with pytest.raises(click.UsageError, match="--data-dir is required"):
         run("db drop uploads --yes", SEEDS=address)

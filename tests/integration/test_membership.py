@@ -221,8 +221,6 @@ def test_cluster_without_quorum_is_recovered_from_one_store(tmp_path: Path, stor
         assert (" ".join(kind) in done) is (storage != "sqlite"), "how to start it again"
 
         address = cluster.address("n1")
-        assert f"Start this node at {address} with its usual command and options, but without --bootstrap" in done
-        assert f"--join {address} in place of --bootstrap" in done and "geraft serve" not in done
         old = {node: cluster.members.pop(node) for node in ("n2", "n3")}
         cluster.start(*old)
         with Client(list(old.values()), 30) as client:
