@@ -174,7 +174,7 @@ def test_stale_read_waits_for_a_silent_node_only_once(node: OpenedNode, monkeypa
     monkeypatch.setattr(time_limits, "client_direct_answer_seconds", 0.05)
     monkeypatch.setattr(time_limits, "client_home_read_seconds", 0.04)
     silence(node)
-    monkeypatch.setattr(DirectoryRoute, "_ask_home", lambda *arguments: b"home again")
+    monkeypatch.setattr(DirectoryRoute, "_ask_home", lambda *arguments, until: b"home again")
     monkeypatch.setattr(DirectoryRoute, "ask", lambda *arguments: b"any member")
     assert read(node, b"hold") == b"any member"
 

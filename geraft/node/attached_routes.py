@@ -1,12 +1,15 @@
 """Routes of a process whose node runs in another process of the same machine: in its parent, or in the process that
-owns the directory."""
+owns the directory. That node is the process's *home node*.
+
+Stale reads, feeds and status requests prefer the home node. Route documents the methods that have no docstring here.
+"""
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, Call, CallKind, Consistency, SessionWrite
 from geraft.client.client import Client
@@ -31,11 +34,11 @@ if TYPE_CHECKING:
     from geraft.storage.disk import DiskStorage
 
 LEADER_ANSWER_SECONDS = 0.01
-"""Shortest time for which that answer is reused, which limits the node's load during an outage."""
+"""Shortest time for which the home node's answer about the leader is reused. It limits the load during an outage."""
 
 
 class AttachedRoute(RemoteRoute):
-    """A remote route that sends stale reads, feeds and status requests preferably to one node, called its home node.
+    """A remote route that has a home node.
 
     client: the client whose connections the route uses. The connections are closed when that client is closed or
     garbage-collected.
@@ -46,14 +49,13 @@ class AttachedRoute(RemoteRoute):
         super().__init__(other.gateway, other.timeout_seconds, other.command_bytes_max, explain=other.explain)
         self.client = client
         self._home = ""
-        """The address at which the home node, the node on this machine, has last answered."""
+        """The address at which the home node has last answered; "" after a failure."""
         self._leaderless_seconds = 0.0
         self._ask_for_leader_at = 0.0
 
     @abstractmethod
     def find_home(self) -> str:
-        """Return the address of the home node, which this process is attached to. Raises NodeStopped if no process
-        runs it."""
+        """Return the address of the home node. Raises NodeStopped if no process runs it."""
 
     def read(
         self,
@@ -85,31 +87,29 @@ class AttachedRoute(RemoteRoute):
         consistency: Consistency,
         min_index: int,
         timeout_seconds: float,
+        *,
         until: float = 0.0,
     ) -> Any:
-        """Send a request like `ask`, but to the home node, which this process is attached to.
-
-        The node's address is cached, and looked up again only after a failure.
+        """Repeat a request like `ask`, but send it to the home node.
 
         until: a later deadline, which applies to a read as long as the node works on it.
         """
         deadline = monotonic() + timeout_seconds
         time = AttemptTime(deadline)
-        may_forward = consistency not in LOCAL_CONSISTENCIES
 
         def attempt() -> Any:
-            home = self._home = self._home or self.find_home()
+            home = self._cached_home()
             try:
                 return self.attempt(
                     kind,
                     request,
-                    None,
-                    time.next(),
-                    consistency,
-                    min_index,
+                    session=None,
+                    deadline=time.next(),
+                    consistency=consistency,
+                    min_index=min_index,
                     address=home,
                     until=max(deadline, until),
-                    may_forward=may_forward,
+                    may_forward=consistency not in LOCAL_CONSISTENCIES,
                 )
             except NothingHappened:
                 self._home = ""
@@ -117,10 +117,14 @@ class AttachedRoute(RemoteRoute):
 
         return retry_until(deadline, attempt, self.may_retry)
 
+    def _cached_home(self) -> str:
+        """Return the address of the home node, and look it up only at the first call and after a failure."""
+        home = self._home = self._home or self.find_home()
+        return home
+
     def attempt_at_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
         try:
-            home = self._home = self._home or self.find_home()
-            return self.attempt(kind, command, session, deadline, address=home, may_forward=True)
+            return self.attempt(kind, command, session, deadline, address=self._cached_home(), may_forward=True)
         except NodeFull:
             return self.attempt(kind, command, session, deadline)
         except NothingHappened:
@@ -132,10 +136,9 @@ class AttachedRoute(RemoteRoute):
 
     def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
         now = monotonic()
+        home_deadline = now + min((deadline - now) / 2, time_limits.client_home_read_seconds)
         try:
-            return self.attempt_at_home(
-                kind, command, session, now + min((deadline - now) / 2, time_limits.client_home_read_seconds)
-            )
+            return self.attempt_at_home(kind, command, session, home_deadline)
         except (NodeStopped, ReadTimeout, Unreachable):
             return self.attempt(kind, command, session, deadline)
         except OutcomeUnknown:
@@ -147,10 +150,9 @@ class AttachedRoute(RemoteRoute):
         """Ask the home node, but only if its last answer is so old that an outage may have begun since."""
         now = monotonic()
         if now >= self._ask_for_leader_at:
+            deadline = now + time_limits.client_home_leader_seconds
             try:
-                seconds = self.gateway.who_leads(
-                    self.find_home(), now + time_limits.client_home_leader_seconds
-                ).leaderless_seconds
+                seconds = self.gateway.who_leads(self.find_home(), deadline).leaderless_seconds
             except GeraftError:
                 seconds = 0.0  # other members may answer the call
             self._leaderless_seconds = seconds
@@ -191,6 +193,32 @@ class ParentRoute(AttachedRoute):
         raise AssertionError("the node runs in this process")
 
 
+class _Read(NamedTuple):
+    """The arguments of one call of DirectoryRoute.read, and the time at which it began."""
+
+    request: bytes
+    consistency: Consistency
+    min_index: int
+    timeout_seconds: float
+    began_at: float
+
+    @property
+    def deadline(self) -> float:
+        return self.began_at + self.timeout_seconds
+
+    def seconds_left(self) -> float:
+        """Return the time until the deadline, but at least enough for one more attempt."""
+        return max(self.deadline - monotonic(), RETRY_SECONDS)
+
+    def is_overdue(self) -> bool:
+        """Return whether the deadline has passed. A read with a timeout of 0 gets each of its attempts anyway."""
+        return bool(self.timeout_seconds) and monotonic() >= self.deadline
+
+    def ends_with(self, error: NothingHappened) -> bool:
+        """Return whether the failed attempt has used up the read's time. Another would only run the query again."""
+        return isinstance(error, ReadTimeout) and self.is_overdue()
+
+
 class DirectoryRoute(AttachedRoute):
     """The route of a process that is attached to the node of a directory. During a takeover, calls wait until
     another process runs the node."""
@@ -204,7 +232,7 @@ class DirectoryRoute(AttachedRoute):
         self._lease_file = LeaseFileReader(storage.lease_path)
 
     def find_home(self) -> str:
-        address = holder_of(self._storage.lock_path)[1]
+        address = _address_of_holder(self._storage)
         if not address:
             reason = why_none_runs(self._storage)
             raise NodeStopped(f"no process runs node {self._id} at present{reason and f': {reason}'}")
@@ -218,68 +246,92 @@ class DirectoryRoute(AttachedRoute):
         timeout_seconds: float,
         wait_for_leader: bool = True,
     ) -> bytes:
-        """Run a read, over this process's direct connection to its node if possible.
+        """Return the first answer from these sources:
 
-        If that node shows no sign of life, another member answers a stale read.
+        1. The home node, over this process's direct connection.
+        2. The home node, over the stream, if that node can answer without the leader.
+        3. The cluster, as for any client.
+        4. The direct connection again, if the stream has timed out and a late answer has arrived meanwhile.
         """
         began_at = monotonic()
         direct = self.direct_reads.read(request, consistency, min_index, timeout_seconds)
         if isinstance(direct, bytes):
             return direct
+        read = _Read(request, consistency, min_index, timeout_seconds, began_at)
+        if direct is None:
+            return self._read_over_stream(read, wait_for_leader=wait_for_leader)
         try:
-            if direct is not None and timeout_seconds and monotonic() >= began_at + timeout_seconds:
+            if read.is_overdue():
                 raise ReadTimeout(f"node {self._id} did not answer the read in time")
-            return self._read_over_stream(request, consistency, min_index, began_at, timeout_seconds, wait_for_leader)
+            return self._read_over_stream(read, wait_for_leader=wait_for_leader)
         except ReadTimeout:
-            if direct is None or (answer := direct.answer()) is None:
+            late_answer = direct.answer()
+            if late_answer is None:
                 raise
-            return answer
+            return late_answer
         finally:
-            if direct is not None:
-                direct.close()
+            direct.close()
 
-    def _read_over_stream(
-        self,
-        request: bytes,
-        consistency: Consistency,
-        min_index: int,
-        began_at: float,
-        timeout_seconds: float,
-        wait_for_leader: bool,
-    ) -> bytes:
-        deadline = began_at + timeout_seconds
-        # The direct read has waited for the same process.
-        home_seconds = began_at + time_limits.client_home_read_seconds - monotonic()
-        if (
-            consistency in LOCAL_CONSISTENCIES
-            and home_seconds > 0
-            and (self._home or holder_of(self._storage.lock_path)[1])
-        ):
-            try:
-                seconds = min(_seconds_until(deadline), home_seconds)
-                return cast(bytes, self._ask_home(CallKind.READ, request, consistency, min_index, seconds, deadline))
-            except NothingHappened as error:
-                if timeout_seconds and _has_used_its_time(error, deadline):
-                    raise
-                if monotonic() >= deadline - RETRY_SECONDS_MAX:  # so short an attempt may fail for lack of time alone
-                    with suppress(Unreachable):
-                        seconds = _seconds_until(deadline)
-                        return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds))
-                    raise
-        if consistency is Consistency.LEASE and home_seconds > 0 and self._lease_file.read() is not None:
-            try:
-                start_by = monotonic() + min(_seconds_until(deadline) / 2, home_seconds)
-                home = self._home = self._home or self.find_home()
-                answer = self.attempt(
-                    CallKind.READ, request, None, start_by, consistency, address=home, until=deadline, may_forward=True
-                )
-                return cast(bytes, answer)
-            except NothingHappened as error:
-                self._home = ""
-                if timeout_seconds and _has_used_its_time(error, deadline):
-                    raise
-        seconds = _seconds_until(deadline)
-        return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds, wait_for_leader))
+    def _read_over_stream(self, read: _Read, *, wait_for_leader: bool) -> bytes:
+        # The time of the direct read counts too, because it has waited for the same process.
+        home_seconds = read.began_at + time_limits.client_home_read_seconds - monotonic()
+        answer = None
+        if home_seconds > 0 and read.consistency in LOCAL_CONSISTENCIES:
+            answer = self._try_local_read(read, home_seconds)
+        elif home_seconds > 0 and read.consistency is Consistency.LEASE:
+            answer = self._try_lease_read(read, home_seconds)
+        if answer is not None:
+            return answer
+        return self._ask_cluster(read, wait_for_leader=wait_for_leader)
+
+    def _try_local_read(self, read: _Read, home_seconds: float) -> bytes | None:
+        """Ask the home node for up to `home_seconds`. Return None if the cluster is to be asked instead."""
+        if not (self._home or _address_of_holder(self._storage)):
+            return None
+        seconds = min(read.seconds_left(), home_seconds)
+        try:
+            answer: bytes = self._ask_home(
+                CallKind.READ, read.request, read.consistency, read.min_index, seconds, until=read.deadline
+            )
+        except NothingHappened as error:
+            if read.ends_with(error):
+                raise
+            if monotonic() < read.deadline - RETRY_SECONDS_MAX:
+                return None
+            # So short an attempt may reach no member for lack of time alone. The home node's error then explains more.
+            with suppress(Unreachable):
+                return self._ask_cluster(read, wait_for_leader=True)
+            raise
+        return answer
+
+    def _try_lease_read(self, read: _Read, home_seconds: float) -> bytes | None:
+        """Ask the home node once if it has a read lease. Return None if the cluster is to be asked instead."""
+        if self._lease_file.read() is None:
+            return None
+        try:
+            answer: bytes = self.attempt(
+                CallKind.READ,
+                read.request,
+                session=None,
+                deadline=monotonic() + min(read.seconds_left() / 2, home_seconds),
+                consistency=read.consistency,
+                address=self._cached_home(),
+                until=read.deadline,
+                may_forward=True,
+            )
+        except NothingHappened as error:
+            self._home = ""
+            if read.ends_with(error):
+                raise
+            return None
+        return answer
+
+    def _ask_cluster(self, read: _Read, *, wait_for_leader: bool) -> bytes:
+        seconds = read.seconds_left()
+        answer: bytes = self.ask(
+            CallKind.READ, read.request, read.consistency, read.min_index, seconds, wait_for_leader
+        )
+        return answer
 
     def _wait_for_read(self, connection: ServerConnection, direct: bool, call: Call, until: float) -> bool:
         """Leave a frozen home node after the short time of its attempt, which is sooner than the stream would."""
@@ -305,7 +357,7 @@ class DirectoryRoute(AttachedRoute):
 
 def _is_node_alive(gateway: Gateway, storage: DiskStorage, deadline: float) -> bool:
     """Return whether the node of the directory responds by the deadline. A running query does not delay that."""
-    address = holder_of(storage.lock_path)[1]
+    address = _address_of_holder(storage)
     if not address:
         return False
     try:
@@ -315,11 +367,7 @@ def _is_node_alive(gateway: Gateway, storage: DiskStorage, deadline: float) -> b
     return True
 
 
-def _has_used_its_time(error: GeraftError, deadline: float) -> bool:
-    """Return whether a read has waited until its deadline. Another attempt would only run its query again."""
-    return isinstance(error, ReadTimeout) and monotonic() >= deadline
-
-
-def _seconds_until(deadline: float) -> float:
-    """Return the time left until the deadline, but at least enough for one more attempt."""
-    return max(deadline - monotonic(), RETRY_SECONDS)
+def _address_of_holder(storage: DiskStorage) -> str:
+    """Return the address that the directory's lock file names for its node, or ""."""
+    _, address = holder_of(storage.lock_path)
+    return address
