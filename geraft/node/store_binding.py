@@ -1,4 +1,8 @@
-"""StoreBinding: restricts the clients of a node or an opened directory to the cluster that the store belongs to."""
+"""StoreBinding: restricts the clients of a node or an opened directory to the cluster that the store belongs to.
+
+"Identity" in docs/architecture.md explains cluster ids, births, incarnations and store ids. The class Identity is
+not the identity of a cluster: it holds the cluster id, the node id and the store id of one log store.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +19,9 @@ class StoreBinding(Binding):
     """Restricts a client to the servers of the cluster that a store is a member of. A restored or recovered copy
     counts as another cluster.
 
-    A server is accepted if it meets two conditions. It has the store's cluster id. And it has the birth of a server
-    that was accepted before. Until both births are known, its configuration must instead name this store, or the store
-    of such a server.
+    At first, the binding has only the store's own ids. It accepts a server with the same cluster id whose configuration
+    names this store. From each accepted server, it adds the birth and the store ids of the other members. It then
+    accepts the servers with that birth or, while one of the two births is unknown, those that name any of these stores.
 
     id: the id of the store's node, if the node's address is fixed. If a rejected server answers with this id, the
     client stops retrying.
@@ -30,50 +34,63 @@ class StoreBinding(Binding):
         self._id = id
         # The cluster id is left out, as it may change after this process was forked.
         self._started = started._replace(cluster_id="") if started is not None else None
-        self._identity: Identity | None = None
+        self._own_ids: Identity | None = None
+        """The ids of the store at the last check; None until a node has recorded them."""
 
     def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
-        self._read_identity()
-        known, found = self._known, Incarnation.of(answer)
-        kind = OwnAddressTaken if self._id and answer.node_id == self._id else WrongCluster
+        self._reload_own_ids()
         if self._runs_in_copy(answer):
-            raise kind(
+            raise self._rejection(
+                answer,
                 f"{address} runs in another copy of {self._place}, in process {answer.process_id}: give each site or"
-                " cluster addresses of its own"
+                " cluster addresses of its own",
             )
-        # A node writes its final cluster id to the store a moment before it stops to answer as undecided.
-        has_cluster_id = known is not None and (answer.undecided or known.cluster_id in ("", found.cluster_id))
-        if known is not None and has_cluster_id and known.matches(found):
+        known, found = self._known, Incarnation.of(answer)
+        if known is not None and _fits_cluster_id(answer, known.cluster_id) and known.matches(found):
             self._known = known.updated(found)
-        elif self._identity is None and self._runs_at(address):
+            return
+        # Nodes of releases before 0.3.0 write no identity file, so only their address identifies them.
+        if self._own_ids is None and self._own_node_listens_at(address):
             self._known = found
-        else:
-            reason = "is not a member of that cluster" if known is not None else "has no node yet"
-            raise kind(
-                f"{address} belongs to {found}, and {self._place} {reason}. If two sites or clusters use this address,"
-                " give each one addresses of its own"
-            )
+            return
+        reason = "is not a member of that cluster" if known is not None else "has no node yet"
+        raise self._rejection(
+            answer,
+            f"{address} belongs to {found}, and {self._place} {reason}. If two sites or clusters use this address,"
+            " give each one addresses of its own",
+        )
 
-    def _read_identity(self) -> None:
-        """Reload the store's identity. If the store was initialised, restored or recovered since the last check,
-        discard the list of accepted servers."""
+    def _rejection(self, answer: pb.ClusterInfoRep, message: str) -> WrongCluster:
+        has_own_node_id = bool(self._id) and answer.node_id == self._id
+        return OwnAddressTaken(message) if has_own_node_id else WrongCluster(message)
+
+    def _reload_own_ids(self) -> None:
+        """Read the store's identity file. If the store was initialised, restored or recovered since the last check,
+        discard the birth and the store ids that accepted servers have reported."""
         stored = read_identity(self._disk.path) if self._disk is not None else None
-        identity = stored or self._identity or self._started
-        if identity is not None and identity != self._identity:
-            self._known = Incarnation(identity.cluster_id, "", {identity.node_id: identity.store_id})
-            self._identity = identity
+        ids = stored or self._own_ids or self._started
+        if ids is not None and ids != self._own_ids:
+            self._known = Incarnation(ids.cluster_id, identity="", stores={ids.node_id: ids.store_id})
+            self._own_ids = ids
 
     def _runs_in_copy(self, answer: pb.ClusterInfoRep) -> bool:
         """Return whether the server runs on a copy of this directory: it has this store's id, but a different process
         holds the store's lock."""
-        if self._disk is None or self._identity is None or answer.store_id != self._identity.store_id:
+        if self._disk is None or self._own_ids is None or answer.store_id != self._own_ids.store_id:
             return False
-        return holder_of(self._disk.lock_path)[0] not in (0, answer.process_id)
+        holder_process_id, _ = holder_of(self._disk.lock_path)
+        return holder_process_id not in (0, answer.process_id)
 
-    def _runs_at(self, address: str) -> bool:
-        """Whether the store's node listens at the address now.
+    def _own_node_listens_at(self, address: str) -> bool:
+        if self._disk is None:
+            return False
+        _, holder_address = holder_of(self._disk.lock_path)
+        return holder_address == address and is_held(self._disk.lock_path)
 
-        This is a fallback for nodes of releases before 0.3.0, which write no identity file.
-        """
-        disk = self._disk
-        return disk is not None and holder_of(disk.lock_path)[1] == address and is_held(disk.lock_path)
+
+def _fits_cluster_id(answer: pb.ClusterInfoRep, cluster_id: str) -> bool:
+    """Return whether the server has this cluster id, or one of the two ids is not final yet.
+
+    A node writes its final cluster id to the store a moment before it stops answering as undecided.
+    """
+    return answer.undecided or cluster_id in ("", answer.cluster_id)
