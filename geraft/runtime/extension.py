@@ -2,6 +2,13 @@
 
 It is private: users' apps do not implement it, and it may change with each release. startup/lifecycle.py has the order
 in which a node calls the hooks of its start and stop. node_view.py has what an extension may use of its node.
+
+Each hook names the applications that need it:
+
+objects              ReplicatedObject (objects/extension.py)
+databases            geraft.db, whose extension is also that of an object (pages/extension.py)
+SQL                  geraft.sql (sql/app.py)
+the key-value store  geraft.kv (kv/app.py)
 """
 
 from __future__ import annotations
@@ -50,6 +57,8 @@ class NodeExtension:
     def find_files(self, state: StoredState, read_log: Callable[[int, int, int], list[EntryBatch]]) -> AppFiles:
         """Return the app's own files, and change none: the log store may not exist yet, and is then not locked.
 
+        Databases need it, so that a start with a missing or older log does not delete their newer page stores.
+
         state, read_log: as for before_restore.
         """
         return AppFiles()
@@ -60,160 +69,273 @@ class NodeExtension:
         """The log store is open, and the app has no state yet. Return the snapshots that the node must not install,
         by index, each with the reason.
 
+        Objects search the log for the calls of a renamed class. Databases open their page stores, and pass over damaged
+        snapshots.
+
         state, read_log: the state of the log store, and a function like its method `read`.
         """
         return {}
 
     def on_foreign_snapshot(self) -> bool:
         """The app has rejected an intact snapshot at the start. Return whether an earlier state and the log may replace
-        that snapshot. Otherwise the start fails."""
+        that snapshot. Otherwise the start fails.
+
+        Objects need it, because a start under a wrong class name may have left a snapshot of that class.
+        """
         return False
 
     def before_empty_state(self) -> None:
-        """The app is about to start without a snapshot. Raise StorageForeign if the log belongs to another app."""
+        """The app is about to start without a snapshot. Raise StorageForeign if the log belongs to another app.
+
+        Objects need it, because a renamed class would skip all calls in the log and begin empty.
+        """
 
     def on_start(self, node: NodeView) -> int:
         """The app is restored, and the node has neither applied an entry nor sent a message. Return the last entry
-        that the node must replay before it runs, or 0. That entry must be known to be committed."""
+        that the node must replay before it runs, or 0. That entry must be known to be committed.
+
+        Objects replay the entries with recorded outcomes, to detect an edited class. Databases connect their write
+        leases and the care of their files to the node.
+        """
         return 0
 
     def after_replay(self) -> bool:
         """The node has applied these entries. Return whether it must make a snapshot, because another node could
-        compute a different state from them. An exception ends the start."""
+        compute a different state from them. An exception ends the start.
+
+        Objects need it to end the comparison with the recorded outcomes.
+        """
         return False
 
     def before_stop(self) -> bool:
         """The node is about to be stopped or killed. Return whether it should make a last snapshot, or raise an error
-        that explains why it can't. Called only if is_editable."""
+        that explains why it can't. Called only if is_editable.
+
+        Objects need it, so that a class that is edited before the next start has no old entries to apply.
+        """
         return False
 
     def on_conflict(self) -> None:
-        """The node fails, as its log contradicts the leader's. Keep other processes from reading the app's files."""
+        """The node fails, as its log contradicts the leader's. Keep other processes from reading the app's files.
+
+        Databases need it, because workers read the page stores directly, also without their node.
+        """
 
     def on_abandon(self) -> None:
         """The node applies no further entries. Delete no file from now on, because another process may take over the
-        directory before the applier ends. Any thread."""
+        directory before the applier ends. Any thread.
+
+        Databases need it, because they delete unused files in the background.
+        """
 
     def on_stop(self) -> None:
-        """The applier ends, also after a failed start. Close all files."""
+        """The applier ends, also after a failed start. Close all files.
+
+        Objects close their record of outcomes, and databases close their page stores.
+        """
 
     # Applying entries. On the applier's thread.
 
     def before_batch(self) -> None:
-        """Entries are about to be applied."""
+        """Entries are about to be applied.
+
+        Objects begin to collect the outcomes of the batch.
+        """
 
     def after_batch(self, batch: EntryBatch) -> None:
-        """The entries up to the end of this batch are applied, and their callers are not answered yet."""
+        """The entries up to the end of this batch are applied, and their callers are not answered yet.
+
+        Objects record the outcomes here, so that a later replay is checked against what the callers received.
+        """
 
     def on_idle(self) -> bool:
         """The applier has nothing to do, or has been busy for a while. Do postponed work, and return whether there is
-        more of it. After an exception, the node calls the hook again until it succeeds."""
+        more of it. After an exception, the node calls the hook again until it succeeds.
+
+        Databases write postponed commits and clean their page stores here, where no caller waits for it.
+        """
         return False
 
     def before_fetch(self, size_bytes: int, chunks: Iterator[bytes]) -> tuple[FetchNeed, Iterator[bytes]]:
-        """Return the space that an arriving snapshot needs, and all its chunks. This may read the first chunks."""
+        """Return the space that an arriving snapshot needs, and all its chunks. This may read the first chunks.
+
+        Databases and SQL need it, because they install a snapshot into files that take further space.
+        """
         return FetchNeed(size_bytes), chunks
 
     def before_snapshot(self) -> bool:
         """Return whether a snapshot can begin without delaying commands. If not, do a step towards that; the node then
-        calls the hook again."""
+        calls the hook again.
+
+        Objects copy a large state in steps. Databases wait while a page store is ahead of the applied entries.
+        """
         return True
 
     # Calls. In the node loop, so no hook may block.
 
     def on_call(self, call: Call) -> bool:
-        """A call of the kind LEASE has arrived. Return whether the extension takes it, and will answer it."""
+        """A call of the kind LEASE has arrived. Return whether the extension takes it, and will answer it.
+
+        Databases queue their writers for the write lease, which needs no log entry.
+        """
         return False
 
     def on_writes(self, calls: list[Call]) -> None:
-        """Writes pass this node on their way to the log. The node may still forward, delay or reject them."""
+        """Writes pass this node on their way to the log. The node may still forward, delay or reject them.
+
+        Databases end the write lease of a local writer whose commit passes.
+        """
 
     def before_append(self, calls: list[Call]) -> list[Call]:
-        """Return the writes that this leader appends in place of these. The extension answers those that it omits."""
+        """Return the writes that this leader appends in place of these. The extension answers those that it omits.
+
+        Databases hold back or reject the commits that are out of turn. Objects refuse a first command that is meant for
+        another class, as all nodes would take it for their data.
+        """
         return calls
 
     def after_append(self, calls: list[Call], first_index: int) -> None:
-        """This leader has appended the writes."""
+        """This leader has appended the writes.
+
+        Databases pass the write lease on here, so that the next writer need not wait for the replication.
+        """
 
     def after_turn(self) -> bool:
-        """The loop has handled all items that were waiting. Return whether each applied entry must cause a turn."""
+        """The loop has handled all items that were waiting. Return whether each applied entry must cause a turn.
+
+        Databases grant write leases once for each turn. A grant may have to wait for an applied entry.
+        """
         return False
 
     def on_tick(self) -> None:
-        """Time has passed. A quiescent node has no ticks."""
+        """Time has passed. A quiescent node has no ticks.
+
+        Databases renew and expire write leases, and check their files.
+        """
 
     def on_leader_change(self) -> None:
-        """The node has learnt of another leader, or has lost its leader."""
+        """The node has learnt of another leader, or has lost its leader.
+
+        Databases need it, because the queue of writers exists only in the leader's memory.
+        """
 
     # Reports. Any thread.
 
     def on_status(self, status: NodeStatus) -> NodeStatus:
-        """Return the status with the app's own fields."""
+        """Return the status with the app's own fields.
+
+        Objects add the name of the class, and databases add their sizes and writers.
+        """
         return status
 
     def on_stuck(self, index: int) -> str:
-        """The app hangs at the command of this entry. Return advice for an operator in case all nodes do so, or ""."""
+        """The app hangs at the command of this entry. Return advice for an operator in case all nodes do so, or "".
+
+        Objects and SQL run their users' code, and explain how to omit a command that never ends.
+        """
         return ""
 
     # Questions about the app. Any thread.
 
     def needs_newer_code(self) -> bool:
         """Return whether a read since the last call has asked for something that only a later version of the app has.
-        The node may then move to a process with that version."""
+        The node may then move to a process with that version.
+
+        Objects need it during a deploy, when a new worker calls a query that the node's class lacks.
+        """
         return False
 
     def space_need(self, command: bytes) -> SpaceNeed:
-        """Return the free disk space that a command needs. This runs on the hub, so it must not decode all of it."""
+        """Return the free disk space that a command needs. This runs on the hub, so it must not decode all of it.
+
+        Databases, SQL and the key-value store need it, so that a nearly full disk still accepts deletions.
+        """
         return CHANGES
 
     def upkeep_room(self) -> UpkeepRoom | None:
-        """Return the free space that the app's own files need; None if it has none. This may wait for the disk."""
+        """Return the free space that the app's own files need; None if it has none. This may wait for the disk.
+
+        Databases need it, because cleaning a page store writes new files before it frees the old ones.
+        """
         return None
 
     def fetch_need(self, estimated_bytes: int) -> FetchNeed:
         """Return the space for fetching a snapshot of the present state. This may wait for the disk.
+
+        Databases and SQL need it for the same reason as before_fetch, but before the transfer begins.
 
         estimated_bytes: the size of the newest snapshot and of the entries after it.
         """
         return FetchNeed(estimated_bytes)
 
     def file_bytes(self) -> int:
-        """Return the size of the state in the app's own files."""
+        """Return the size of the state in the app's own files.
+
+        Databases need it, because their state can be much larger than their newest snapshot.
+        """
         return 0
 
     def shared_bytes(self, index: int) -> int:
-        """Return the part of a snapshot's size that it shares with these files, and so has not written."""
+        """Return the part of a snapshot's size that it shares with these files, and so has not written.
+
+        Databases need it, because a snapshot that refers to the page stores takes and frees little space.
+        """
         return 0
 
     def measure_snapshot(self, index: int) -> tuple[int, int] | None:
-        """Return the size and the CRC-32 of what open_snapshot() yields; None if the node has to read that for them."""
+        """Return the size and the CRC-32 of what open_snapshot() yields; None if the node has to read that for them.
+
+        Databases need it, so that a snapshot that refers to the page stores is not read whole.
+        """
         return None
 
     def is_locked_for(self, read: bytes | None) -> bool:
-        """Return whether a lock of the app is held that this read needs, or any write if `read` is None. Any thread."""
+        """Return whether a lock of the app is held that this read needs, or any write if `read` is None. Any thread.
+
+        Objects and the key-value store need it, so that a call from within a query does not wait for that query's own
+        lock. Databases exempt their queries, which take no lock.
+        """
         return False
 
     read_past: Callable[[bytes, PendingEntries], bytes | None] | None = None
     """A function that answers like process_read, and on the same threads. It returns None if a pending entry may change
-    the answer. Without it, a lease read waits for all entries."""
+    the answer. Without it, a lease read waits for all entries.
+
+    The app that runs structures with databases has it, so that a cache read does not wait for unrelated writes.
+    """
 
     may_change_files: Callable[[bytes], bool] | None = None
     """A function that returns False if the command of an entry, of any kind, certainly changes none of the files that
-    other processes read under the node's read lease. It runs on the hub."""
+    other processes read under the node's read lease. It runs on the hub.
+
+    Databases have it, so that a pending write to the cache does not delay the queries of workers.
+    """
 
     make_adapter: Callable[[Any, Any], RaftApp] | None = None
-    """For a SimpleRaftApp: the function (app, repository) that to_raft_app() calls in place of its own adapters."""
+    """For a SimpleRaftApp: the function (app, repository) that to_raft_app() calls in place of its own adapters.
+
+    Objects have it, so that the class Structures is run together with databases.
+    """
 
     default_hash: Callable[[], bytes | None] | None = None
     """For an app without a state_hash: a function for the applier that returns a hash of the whole state, prefixed with
-    the hash's version. Differences between nodes are reported, but cause no quarantine."""
+    the hash's version. Differences between nodes are reported, but cause no quarantine.
+
+    Objects have it, to detect commands of a user's class that are not deterministic.
+    """
 
     is_editable = False
     """Whether the code that applies entries may be edited between two starts. If so, a stopping node first applies its
-    log, and followers get a snapshot in place of the entries from before the start."""
+    log, and followers get a snapshot in place of the entries from before the start.
+
+    Objects set it if their class has code of the user.
+    """
 
     is_hidden = False
-    """Whether is_editable is False only because a wrapper hides the app."""
+    """Whether is_editable is False only because a wrapper hides the app.
+
+    Objects set it, so that node/wrapper_check.py can report a wrapper that turns off the checks of edits.
+    """
 
 
 class OffersExtras(ABC):

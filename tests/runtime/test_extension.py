@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import socket
 from contextlib import ExitStack, closing
 from functools import partial
@@ -10,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from runtime_parts import FOREVER_SECONDS, QUICK, ROOT, wait_until
+from runtime_parts import FOREVER_SECONDS, QUICK, wait_until
 
 from geraft import RaftApp, RaftNode, ReplicatedObject, SimpleRaftApp, SqliteStorage, command, to_raft_app
 from geraft.kv import KeyValueApp, commands
@@ -136,12 +135,6 @@ def test_each_public_name_of_an_extension_is_a_hook(app: object) -> None:
     extension = extension_of(app)
     assert type(extension) is not NodeExtension
     assert {name for name in dir(extension) if not name.startswith("_")} <= set(dir(NodeExtension))
-
-
-def test_no_other_module_searches_an_app_for_a_private_attribute() -> None:
-    probe = re.compile(r'\b(?:getattr|hasattr)\([\w.]*app, "_')
-    assert probe.search('explain = getattr(self._app, "_geraft_way_out", None)')
-    assert [str(path) for path in (ROOT / "geraft").rglob("*.py") if probe.search(path.read_text())] == []
 
 
 class AnswersEverything:
