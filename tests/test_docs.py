@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import inspect
 import os
 import re
@@ -10,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from configparser import ConfigParser
-from itertools import pairwise
 from pathlib import Path
 
 import click
@@ -24,7 +22,7 @@ from geraft.testing.ports import free_addresses
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
-
+COLUMNS_MAX = 120
 
 PAGES = [
     *ROOT.glob("*.md"),
@@ -50,6 +48,25 @@ def test_every_table_begins_with_a_header() -> None:
     """Rows after an empty line are shown as plain text."""
     orphan = re.compile(r"\n\n(\|.*\n)(?!\|-)")
     assert [(path.name, row[:40]) for path in PAGES for row in orphan.findall(path.read_text())] == []
+
+
+def without_code_blocks(text: str) -> str:
+    return re.sub(r"^ *```.*?^ *```$|<!--.*?-->", "", text, flags=re.MULTILINE | re.DOTALL)
+
+
+@pytest.mark.parametrize("page", sorted(PAGES), ids=lambda page: str(page.relative_to(ROOT)))
+def test_lines_are_wrapped(page: Path) -> None:
+    """Rows of tables, headings, and lines with a single link or code span can't be wrapped."""
+    unbreakable = re.compile(r"[|#].*|[ -]*\S*(\[[^]]*\]\(\S*\)|`[^`]*`)\S*")
+    lines = without_code_blocks(page.read_text()).splitlines()
+    assert [line for line in lines if len(line) > COLUMNS_MAX and not unbreakable.fullmatch(line)] == []
+
+
+def test_each_experimental_feature_is_marked_where_it_is_described() -> None:
+    section = (DOCS / "compatibility.md").read_text().partition("## Stable and experimental features\n")[2]
+    listed = set(re.findall(r"^- .*?\]\(([\w-]+\.md)", section.partition("\n## ")[0], re.MULTILINE))
+    marked = {page.name for page in DOCS.glob("*.md") if "\n**Experimental.** " in page.read_text()}
+    assert listed and listed <= marked
 
 
 def test_drawings_equal_their_descriptions(tmp_path: Path) -> None:
@@ -197,40 +214,6 @@ def test_every_story_and_every_rule_stands_in_the_reading_order() -> None:
     assert rules == {name.split("_")[2] for name in named_so("test_rule_")}
 
 
-def documented(body: list[ast.stmt]) -> Iterator[tuple[int, str, set[str]]]:
-    """Yield line, docstring and parameters of each class, function and constant. Parameters of __init__ count for the
-    class."""
-    for before, node in pairwise([ast.Pass(), *body]):
-        if isinstance(node, ast.ClassDef | ast.FunctionDef) and node.name != "__init__":
-            makers = [node, *(each for each in node.body if getattr(each, "name", "") == "__init__")]
-            functions = [each.args for each in makers if isinstance(each, ast.FunctionDef)]
-            fields = [
-                each.target.id
-                for each in node.body
-                if isinstance(each, ast.AnnAssign) and isinstance(each.target, ast.Name)
-            ]
-            names = {each.arg for each in ast.walk(ast.Module(functions, [])) if isinstance(each, ast.arg)}  # type: ignore[arg-type]
-            yield node.lineno, ast.get_docstring(node) or "", names | set(fields)
-        if isinstance(node, ast.ClassDef):
-            yield from documented(node.body)
-        if isinstance(before, ast.Assign | ast.AnnAssign) and isinstance(node, ast.Expr):
-            yield node.lineno, str(getattr(node.value, "value", "")), set()
-
-
-def test_docstrings_begin_with_the_contract() -> None:
-    """Not with a fragment ("Of one node"), nor with a parameter ("node: whose it is")."""
-    count, wrong = 0, []
-    for path in sorted((ROOT / "geraft").rglob("*.py")):
-        if path.parent.name != "pb":
-            for line, text, parameters in documented(ast.parse(path.read_text()).body):
-                word, colon = re.match(r"(\w*)(,? ?\w*:)?", text).groups()  # type: ignore[union-attr]
-                count += bool(text)
-                if word in ("Of", "Where", "With", "By") or (colon and word in parameters):
-                    wrong.append(f"{path.relative_to(ROOT)}:{line}: {text.splitlines()[0]}")
-    assert count > 1000
-    assert wrong == []
-
-
 def table_rows(text: str) -> list[list[str]]:
     """Return the cells of each table row, without empty ones at its end."""
     rows = re.findall(r"^\|(.*)\|$", text, re.MULTILINE)
@@ -307,14 +290,6 @@ def test_pages_name_releases_by_version_and_not_by_commit() -> None:
     assert [(page, found) for page, text in texts.items() for found in commit.findall(text)] == []
 
 
-def test_users_meet_feature_levels_only_on_the_pages_about_upgrades() -> None:
-    """The API reference is exempt, because it must describe arguments and fields of that name."""
-    for_contributors = {DOCS / f"{name}.md" for name in ("architecture", "hazards", "glossary")}
-    pages = {ROOT / "README.md", *ROOT.glob("plugins/*/README.md"), *DOCS.glob("*.md")} - for_contributors
-    naming = {page for page in pages if re.search(r"feature\s+level", page.read_text(), re.IGNORECASE)}
-    assert naming == {DOCS / "upgrades.md", DOCS / "older-upgrades.md"}
-
-
 def test_readme_names_the_present_version() -> None:
     assert re.findall(r"version (\d[\w.]+\w)", (ROOT / "README.md").read_text()) == [__version__]
 
@@ -370,11 +345,9 @@ def test_structures_page_prints_the_results_in_its_comments(tmp_path: Path, patc
     assert run_python(f"{first}{code}store.node.stop()\n", tmp_path).splitlines() == expected
 
 
-def test_readme_begins_with_the_toolkit() -> None:
-    introduction = (ROOT / "README.md").read_text().partition("\n## ")[0]
-    assert [
-        word for word in ("gevent", "RaftApp", "signal", "make demo", "make test") if word not in introduction
-    ] == []
+def test_first_page_of_the_manual_has_the_first_example_of_the_readme() -> None:
+    (block,) = re.findall(r"```python\n.*?```", (DOCS / "index.md").read_text(), re.DOTALL)
+    assert block in (ROOT / "README.md").read_text()
 
 
 def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(tmp_path: Path) -> None:

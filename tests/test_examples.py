@@ -53,6 +53,7 @@ PAGES = {
 PLAYED = {
     "README.md": "tests/test_docs.py",
     "docs/groups.md": "tests/integration/test_groups.py",
+    "docs/index.md": "tests/test_docs.py",
     "docs/move-a-django-site.md": "tests/test_docs.py",
     "docs/move-a-flask-site.md": "plugins/geraft-flask/tests/test_flask_manual.py",
     "docs/structures.md": "tests/test_docs.py",
