@@ -42,7 +42,7 @@ test: $(VENV)/dev ## Lint, types, and the most important tests: three to five mi
 
 # Without bytecode, each of the five processes would compile all modules at the first run.
 tests test-fast test-guards test-rest: $(VENV)/dev
-	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q --collect-only >/dev/null || true
+	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" --collect-only >/dev/null || true
 	$(BIN)/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE) $(ARGS)
 
 test-guards: MARKS = slow and not (extended or long)

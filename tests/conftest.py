@@ -24,6 +24,7 @@ os.environ.update(GERAFT_SECRET="", GERAFT_SECRET_FILE="", GERAFT_PLAIN="")
 import pytest
 from click.testing import CliRunner, Result
 from file_order import FileOrder
+from first_tier import FirstTier
 from gevent._hub_local import get_hub_if_exists
 from hypothesis import HealthCheck, settings
 from leftover_nodes import LeftoverNodes
@@ -124,6 +125,7 @@ class LastResort:
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(LastResort())
     config.pluginmanager.register(LeftoverNodes())
+    config.pluginmanager.register(FirstTier())
     config.pluginmanager.register(FileOrder(is_recording=config.getoption("--record-durations")))
 
 

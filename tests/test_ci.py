@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from source_tree import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def collect(marks: str, files: set[str]) -> list[str]:
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", marks, *sorted(files)]
@@ -19,7 +21,6 @@ def collect(marks: str, files: set[str]) -> list[str]:
     return [line for line in done.stdout.splitlines() if "::" in line]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("variable", "summary"), [("true", "1 failed, 1 error"), ("", "2 skipped")])
 def test_skip_of_a_required_test_fails_only_in_ci(variable: str, summary: str, tmp_path: Path) -> None:
     (tmp_path / "test_skips.py").write_text(
@@ -41,7 +42,6 @@ def test_skip_of_a_required_test_fails_only_in_ci(variable: str, summary: str, t
     assert summary in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.slow
 def test_ci_runs_the_tests_of_the_safety_rules() -> None:
     named = set(re.findall(r"`(tests/[\w/]+/test_\w+\.py(?:::\w+)?)`", (ROOT / "docs" / "hazards.md").read_text()))
     numbered = {str(path) for path in ROOT.glob("tests/*/test_*.py") if "\ndef test_rule_" in path.read_text()}
@@ -52,7 +52,6 @@ def test_ci_runs_the_tests_of_the_safety_rules() -> None:
     assert [test for test in left_out if "::test_rule_" in test] == []
 
 
-@pytest.mark.slow
 def test_hypothesis_draws_the_same_examples_in_each_run_of_ci() -> None:
     program = (
         "import conftest, hypothesis.strategies\n"

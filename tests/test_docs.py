@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from configparser import ConfigParser
+from functools import cache
 from pathlib import Path
 
 import click
@@ -75,6 +76,13 @@ def test_drawings_equal_their_descriptions(tmp_path: Path) -> None:
     assert drawn == {path.name: path.read_text() for path in (DOCS / "figures").iterdir()}
 
 
+@cache
+def anchors_of(page: Path) -> set[str]:
+    titles = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+@cache
 def links_of(page: Path) -> set[Path]:
     """Return the targets of the page's links within this repository. Fails for a missing target."""
     found = set()
@@ -86,9 +94,7 @@ def links_of(page: Path) -> set[Path]:
             assert path.is_file(), f"{page.relative_to(ROOT)}: {target}"
             found.add(path)
             if heading:
-                titles = re.findall(r"^#+ (.*)", path.read_text(), re.MULTILINE)
-                anchors = {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
-                assert heading in anchors, f"{page.relative_to(ROOT)}: {target}"
+                assert heading in anchors_of(path), f"{page.relative_to(ROOT)}: {target}"
     return found
 
 
@@ -174,10 +180,15 @@ def test_every_place_in_the_table_of_the_architecture_exists() -> None:
         assert re.search(rf"\b{symbol}\b", path.read_text()), f"{name} has no {symbol}"
 
 
+@cache
+def names_of_tests() -> list[str]:
+    sources = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+    return re.findall(r"^def (test_\w*)\(", sources, re.MULTILINE)
+
+
 def named_so(start: str) -> set[str]:
     """Return the names of all tests with this prefix, in any file."""
-    sources = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
-    return set(re.findall(rf"^def ({start}\w*)\(", sources, re.MULTILINE))
+    return {name for name in names_of_tests() if re.match(start, name)}
 
 
 def test_every_rule_of_safety_stands_in_the_hazards_with_tests_that_exist() -> None:
@@ -323,6 +334,7 @@ def test_three_nodes_of_the_readme_work_and_continue_where_they_stopped(tmp_path
     assert [run_python(code, tmp_path) for _ in range(2)] == ["500\n", "1000\n"]
 
 
+@pytest.mark.slow
 def test_raft_app_of_the_readme_reports_its_leader_and_keeps_its_state(tmp_path: Path) -> None:
     code = readme_code("class Counter")
     assert [run_python(code, tmp_path) for _ in range(2)] == ["n1 leads\nb'5'\n", "n1 leads\nb'10'\n"]
@@ -334,7 +346,8 @@ def test_guide_for_moving_a_django_site_has_the_lines_of_the_readme() -> None:
     assert [block for block in blocks if block not in (ROOT / "README.md").read_text()] == []
 
 
-@pytest.mark.parametrize("patched", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["", "patched"])
+@pytest.mark.slow
+@pytest.mark.parametrize("patched", [False, True], ids=["", "patched"])
 def test_structures_page_prints_the_results_in_its_comments(tmp_path: Path, patched: bool) -> None:
     page = (DOCS / "structures.md").read_text()
     blocks = re.findall(r"```python\n(.*?)```", page, re.DOTALL)

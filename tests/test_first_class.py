@@ -12,6 +12,8 @@ import pytest
 
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent
 IMPORTS = "import geraft\nfrom geraft.structures import Structures\n"
 DJANGO = """
@@ -75,7 +77,6 @@ GUIDES = {
 """For each guide: the site, its setting before and after the change, and the expression for its object."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", GUIDES)
 def test_guide_keeps_sessions_and_queues(tmp_path: Path, page: str) -> None:
     site, old_setting, new_setting, shop = GUIDES[page]

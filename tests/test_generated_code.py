@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
-@pytest.mark.slow
 def test_generated_code_is_what_proto_generates(tmp_path: Path) -> None:
     pytest.importorskip("grpc_tools", reason="generating needs the dev extra, which `make test-pythons` leaves out")
     subprocess.run([sys.executable, str(ROOT / "tools/generate_code.py"), str(tmp_path)], check=True, timeout=60)

@@ -12,6 +12,8 @@ import pytest
 
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 for needed in ("geraft_audit", "geraft_otel", "geraft_prometheus", "geraft_web", "opentelemetry.sdk"):
     pytest.importorskip(needed, reason="make .venv/dev installs it")
 
@@ -74,7 +76,6 @@ with geraft.open(directory, KeyValueApp, id="n1", members={"n1": address}, role=
 """
 
 
-@pytest.mark.slow
 def test_unconfigured_plugins_run_no_code_for_a_write(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)

@@ -30,6 +30,8 @@ from geraft.testing.cluster import wait_until
 from geraft.testing.ports import free_addresses
 from geraft.transport.protocol import dialer
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -84,7 +86,6 @@ def test_open_continues_the_log_of_another_store(tmp_path: Path, members: dict[s
     assert not (tmp_path / "log.db").exists()
 
 
-@pytest.mark.slow
 def test_process_without_the_lock_leaves_snapshots_alone(tmp_path: Path, members: dict[str, str]) -> None:
     """While the process that runs the node stores a snapshot."""
     with geraft.open(tmp_path, KeyValueApp, id="n1", members=members):
@@ -113,7 +114,6 @@ print([commands.decode_value(node.read(commands.get(key), timeout_seconds=30.0))
 """
 
 
-@pytest.mark.slow
 def test_forked_child_is_attached_and_never_takes_the_node_over(tmp_path: Path, members: dict[str, str]) -> None:
     """The child has copies of the parent's lock, port and connections, and of SQLite's data about the log."""
     command = [sys.executable, "-c", FORKED, str(tmp_path), members["n1"]]

@@ -22,7 +22,7 @@ from geraft.testing.cluster import Cluster, free_addresses
 from geraft.testing.fork_server import run_script
 from geraft.testing.patience import PATIENT_SECONDS, patient_except, using_limits
 
-pytestmark = pytest.mark.real_limits(local_replay_seconds=61.0)
+pytestmark = [pytest.mark.slow, pytest.mark.real_limits(local_replay_seconds=61.0)]
 
 REAL = asdict(TimeLimits())
 OF_THIS_FILE = {**dict.fromkeys(REAL, PATIENT_SECONDS), "local_replay_seconds": 61.0}
@@ -93,7 +93,6 @@ def test_no_module_reads_a_limit_at_its_import() -> None:
     assert [name for name in REAL if not any(f"time_limits.{name}" in text for text in sources.values())] == []
 
 
-@pytest.mark.slow
 def test_stall_of_the_leader_causes_no_election_and_fails_no_call(raft_cluster: Cluster) -> None:
     leader = raft_cluster.leader()
     with raft_cluster.client() as client, ThreadPoolExecutor() as pool:
@@ -109,7 +108,6 @@ def test_stall_of_the_leader_causes_no_election_and_fails_no_call(raft_cluster: 
     assert {raft_cluster.status(node).term for node in raft_cluster.members} == {term}
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits("member", "client", "connection")
 def test_frozen_leader_is_replaced_with_the_limits_that_the_manual_names(raft_cluster: Cluster) -> None:
     frozen = raft_cluster.leader()
@@ -120,7 +118,6 @@ def test_frozen_leader_is_replaced_with_the_limits_that_the_manual_names(raft_cl
     assert raft_cluster.leader() != frozen
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "seconds"), [("", 5.0), ("usefixtures = patient_limits", PATIENT_SECONDS)])
 def test_limits_are_patient_only_in_a_project_that_asks_for_it(setting: str, seconds: float, tmp_path: Path) -> None:
     (tmp_path / "pytest.ini").write_text(f"[pytest]\naddopts = --strict-markers\n{setting}\n")
@@ -138,7 +135,6 @@ def test_limits_are_patient_only_in_a_project_that_asks_for_it(setting: str, sec
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.slow
 def test_plugin_does_not_disturb_a_test_outside_any_module(tmp_path: Path) -> None:
     (tmp_path / "check.case").touch()
     (tmp_path / "conftest.py").write_text(

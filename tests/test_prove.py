@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).resolve().parent.parent
 
 PRETENDER = """
@@ -59,7 +61,6 @@ def pretend(tmp_path: Path, *, bad_seed: int = 0, bad_kind: str = "3", bad_chaos
     return f"{sys.executable} {path}"
 
 
-@pytest.mark.extended
 def test_prove_runs_every_seed_once_and_chaos_for_the_requested_time(tmp_path: Path) -> None:
     code, said = prove("--geraft", pretend(tmp_path), "--seeds", "1234", "--chaos-seconds", "250")
     summary = said.partition("\nprove: ok")[2]
@@ -69,7 +70,6 @@ def test_prove_runs_every_seed_once_and_chaos_for_the_requested_time(tmp_path: P
     assert summary.count("chaos seed") == 3
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("options", "seeds", "chaos_runs"), [((), 400, 1), (("--long", "--seeds", "5"), 5, 5)])
 def test_prove_is_short_unless_the_long_run_is_requested(
     tmp_path: Path, options: tuple[str, ...], seeds: int, chaos_runs: int
@@ -93,7 +93,6 @@ def test_prove_is_short_unless_the_long_run_is_requested(
         ({"bad_chaos": 2}, "failed: geraft chaos --seconds 30 --seed 2"),
     ],
 )
-@pytest.mark.extended
 def test_one_failure_fails_prove_and_is_reported(tmp_path: Path, bad: dict[str, Any], failed: str) -> None:
     code, said = prove("--geraft", pretend(tmp_path, **bad), "--seeds", "1100", "--chaos-seconds", "150")
     summary = said.partition("\nprove: FAILED")[2]
@@ -102,14 +101,12 @@ def test_one_failure_fails_prove_and_is_reported(tmp_path: Path, bad: dict[str, 
     assert "bad_seed" not in bad or "two leaders in term 4" in said
 
 
-@pytest.mark.extended
 def test_part_that_can_not_run_fails_prove(tmp_path: Path) -> None:
     code, said = prove("--geraft", f"{sys.executable} {tmp_path}/nowhere.py", "--seeds", "3", "--chaos-seconds", "10")
     assert code == 1
     assert "prove: FAILED" in said and "failed: geraft simulate" in said and "failed: geraft chaos" in said
 
 
-@pytest.mark.extended
 def test_prove_parses_the_output_of_the_simulator() -> None:
     geraft = f"{sys.executable} -m geraft"
     code, said = prove("--geraft", geraft, "--seeds", "10", "--chaos-seconds", "0", "--jobs", "2")
@@ -128,7 +125,6 @@ def prove_differential(tmp_path: Path, bad: str, *sizes: str) -> tuple[int, str]
 
 
 @pytest.mark.linux
-@pytest.mark.extended
 def test_prove_runs_the_differential_tests_also_with_the_newer_sqlite_and_python(tmp_path: Path) -> None:
     code, said = prove_differential(tmp_path, "nowhere", "--long")
     assert code == 0
@@ -142,14 +138,12 @@ def test_prove_runs_the_differential_tests_also_with_the_newer_sqlite_and_python
 
 
 @pytest.mark.linux
-@pytest.mark.extended
 def test_short_run_of_prove_has_short_logs_in_each_pass(tmp_path: Path) -> None:
     code, said = prove_differential(tmp_path, "nowhere")
     assert (code, said.partition("\nprove: ok")[2].count(" --length 400\n")) == (0, 4)
 
 
 @pytest.mark.linux
-@pytest.mark.extended
 @pytest.mark.parametrize("bad", ["own library", "libm.so.6 own python", "newer python"])
 def test_a_difference_in_any_surroundings_fails_prove(tmp_path: Path, bad: str) -> None:
     code, said = prove_differential(tmp_path, bad)
@@ -157,7 +151,6 @@ def test_a_difference_in_any_surroundings_fails_prove(tmp_path: Path, bad: str) 
     assert said.partition("\nprove: FAILED")[2].count("  failed: ") == (2 if bad == "newer python" else 1)
 
 
-@pytest.mark.extended
 def test_prove_parses_the_output_of_the_differential_tests(tmp_path: Path) -> None:
     program = tmp_path / "short.py"
     program.write_text(
@@ -171,7 +164,6 @@ def test_prove_parses_the_output_of_the_differential_tests(tmp_path: Path) -> No
     assert "differential: kv: seeds 1 to 1, entries 103, logs with differences 0" in said
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("bad_seed", [0, 2])
 def test_prove_compares_databases_with_one_seed_for_each_process(tmp_path: Path, bad_seed: int) -> None:
     program = tmp_path / "against.py"
@@ -191,7 +183,6 @@ def test_prove_compares_databases_with_one_seed_for_each_process(tmp_path: Path,
     ]
 
 
-@pytest.mark.extended
 def test_prove_parses_the_output_of_the_comparison_with_sqlite3() -> None:
     code, said = prove("--seeds", "0", "--chaos-seconds", "0", "--examples", "1")
     assert code == 0, said

@@ -15,6 +15,8 @@ from geraft.backups.location import BackupDirectory
 from geraft.cli.backup_files import fetched_backup
 from geraft.errors import StorageCorrupt, StorageFailed
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
@@ -35,7 +37,6 @@ def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     server.stop()
 
 
-@pytest.mark.slow
 def test_snapshots_are_objects_of_a_bucket(url: str) -> None:
     repository = FsspecRepository("s3://snapshots/n1", endpoint_url=url)
     assert repository.indexes() == []
@@ -66,7 +67,6 @@ def test_snapshots_are_objects_of_a_bucket(url: str) -> None:
         b"".join(repository.open(5))
 
 
-@pytest.mark.slow
 def test_backups_are_objects_of_a_bucket(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", url)
     place = BackupDirectory("s3://snapshots/backups/")

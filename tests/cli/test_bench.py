@@ -12,6 +12,8 @@ from geraft.cli import bench
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
@@ -40,7 +42,6 @@ def test_bench_reports_consistent_figures(
     assert len(result["cpu_us_per_operation"]) == result["nodes"] + (result["through"] == "client")
 
 
-@pytest.mark.slow
 def test_bench_makes_its_node_the_leader_if_another_one_was_elected() -> None:
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     nodes = {id: RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap=members) for id in members}

@@ -10,6 +10,8 @@ from cli_processes import Command, ForkedCluster, assert_one_line
 from geraft.admin.command import Failed
 from geraft.cli.demo import Demo, longest_silence
 
+pytestmark = pytest.mark.slow
+
 
 def running_below(directory: Path) -> list[str]:
     """Command lines of running processes that contain the directory."""
@@ -41,7 +43,6 @@ def test_demo_loses_no_write_when_the_leader_is_killed(geraft: Command, tmp_path
     assert running_below(tmp_path) == []
 
 
-@pytest.mark.slow
 def test_demo_detects_a_lost_write(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     class Forgetful(Demo):
         """Expects a value that was not written."""

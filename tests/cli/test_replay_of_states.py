@@ -13,6 +13,8 @@ from geraft.cli import main
 from geraft.kv import KeyValueApp, put
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class Forgetful(KeyValueApp):
     """Another version of the app, which ignores entry 30."""
@@ -48,7 +50,6 @@ def run(*arguments: str) -> str:
     return result.output
 
 
-@pytest.mark.slow
 def test_replay_reports_states_that_differ_from_the_cluster(place: Path) -> None:
     assert "state hashes are compared; a majority had" in run("log", "dump", str(place))
     assert "the state is that of a majority of the cluster, up to" in run("replay", str(place), "geraft.kv:KeyValueApp")

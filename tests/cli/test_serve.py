@@ -25,8 +25,9 @@ from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 from geraft.testing.ports import free_addresses
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_serve_prints_one_line_and_stops_on_a_signal(tmp_path: Path, number: signal.Signals) -> None:
     (address,) = free_addresses(1)
@@ -41,7 +42,6 @@ def test_serve_prints_one_line_and_stops_on_a_signal(tmp_path: Path, number: sig
     assert (process.returncode, stdout, stderr) == (0, "", "")
 
 
-@pytest.mark.slow
 def test_serve_stops_on_a_signal_while_its_output_is_not_read() -> None:
     (address,) = free_addresses(1)
     reader, pipe = os.pipe()
@@ -63,7 +63,6 @@ def test_serve_stops_on_a_signal_while_its_output_is_not_read() -> None:
         os.close(pipe)
 
 
-@pytest.mark.slow
 def test_stop_request_does_not_deadlock_in_a_signal_handler() -> None:
     stopping = StopRequest()
     with stopping._event._cond:  # type: ignore[attr-defined]  # the interrupted thread may hold this lock
@@ -72,7 +71,6 @@ def test_stop_request_does_not_deadlock_in_a_signal_handler() -> None:
     assert stopping.wait(20)
 
 
-@pytest.mark.slow
 def test_joining_node_stops_on_a_signal(tmp_path: Path) -> None:
     nobody, address = free_addresses(2)
     command = geraft_command(
@@ -108,7 +106,6 @@ def test_restart_without_bootstrap_keeps_the_data(tmp_path: Path, geraft: Comman
                 assert json.loads(got.stdout) == {"n1": {"election_timeout_seconds": 1, "trailing_entries": 10_000}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "code", "said"),
     [
@@ -130,7 +127,6 @@ def test_invalid_setting_is_rejected_before_files_are_created(
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
 def test_advertised_address_is_added_to_the_bootstrap_list(tmp_path: Path, geraft: Command) -> None:
     (address,) = free_addresses(1)
     port = address.rpartition(":")[2]
@@ -144,7 +140,6 @@ def test_advertised_address_is_added_to_the_bootstrap_list(tmp_path: Path, geraf
         assert address in done.stdout and others in done.stdout
 
 
-@pytest.mark.slow
 def test_second_node_on_the_same_data_is_rejected(tmp_path: Path, geraft: Command) -> None:
     first, second = free_addresses(2)
     with serving("--id", "n1", "--bootstrap", f"n1={first}", "--data-dir", str(tmp_path)) as process:
@@ -155,7 +150,6 @@ def test_second_node_on_the_same_data_is_rejected(tmp_path: Path, geraft: Comman
     assert str(tmp_path) in done.stderr
 
 
-@pytest.mark.slow
 def test_port_in_use_is_a_one_line_error(tmp_path: Path, geraft: Command) -> None:
     (address,) = free_addresses(1)
     with serving("--id", "n1", "--bootstrap", f"n1={address}", "--data-dir", str(tmp_path / "n1")) as process:
@@ -166,7 +160,6 @@ def test_port_in_use_is_a_one_line_error(tmp_path: Path, geraft: Command) -> Non
     assert address in done.stderr
 
 
-@pytest.mark.slow
 def test_state_of_another_app_is_rejected(tmp_path: Path, geraft: Command) -> None:
     """The directory of a program with structures is served without --app."""
     (address,) = free_addresses(1)
@@ -184,7 +177,6 @@ def test_state_of_another_app_is_rejected(tmp_path: Path, geraft: Command) -> No
         assert message in refused.stderr
 
 
-@pytest.mark.slow
 def test_serve_stops_when_stdin_closes() -> None:
     (address,) = free_addresses(1)
     arguments = ["--id", "n1", "--bootstrap", f"n1={address}", "--storage", "memory"]
@@ -195,7 +187,6 @@ def test_serve_stops_when_stdin_closes() -> None:
         assert process.wait(timeout=30) == 0
 
 
-@pytest.mark.slow
 def test_second_log_of_another_storage_is_rejected(tmp_path: Path, geraft: Command) -> None:
     (tmp_path / "log.db").touch()
     refused = geraft("serve", "--id", "n1", "--data-dir", str(tmp_path), "--storage", "file")
@@ -222,7 +213,6 @@ def nothing(): return "no app"
 """
 
 
-@pytest.mark.slow
 def test_serve_runs_an_app_of_the_user(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(COUNTER)
     (address,) = free_addresses(1)
@@ -235,7 +225,6 @@ def test_serve_runs_an_app_of_the_user(tmp_path: Path) -> None:
                 assert client.read(b"") == total
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "code", "said"),
     [
@@ -264,7 +253,6 @@ def test_invalid_app_is_a_one_line_error(
     assert said in refused.stderr
 
 
-@pytest.mark.slow
 def test_rejected_node_is_not_reported_as_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules[describe_readiness.__module__], "PEER_ANSWER_SECONDS", 30.0)
     first, second = free_addresses(2)

@@ -25,6 +25,8 @@ from geraft.kv import get
 from geraft.testing.cluster import Cluster, wait_until, write_surely
 from geraft.testing.ports import free_addresses
 
+pytestmark = pytest.mark.slow
+
 
 def test_status_shows_all_nodes_including_a_dead_one(geraft: Command, tmp_path: Path) -> None:
     with ForkedCluster(3, tmp_path) as cluster:
@@ -51,7 +53,6 @@ def test_status_shows_all_nodes_including_a_dead_one(geraft: Command, tmp_path: 
         assert cluster.members["n2"] in dead and "unreachable" in dead
 
 
-@pytest.mark.slow
 def test_status_check_fails_only_without_a_quorum(geraft: Command, tmp_path: Path) -> None:
     with ForkedCluster(3, tmp_path) as cluster:
         seeds = ("--seeds", cluster.members["n1"], "--timeout", "60")
@@ -73,7 +74,6 @@ def test_status_check_fails_only_without_a_quorum(geraft: Command, tmp_path: Pat
         assert run_here("status", *seeds).returncode == 0, "a node still answers"
 
 
-@pytest.mark.slow
 def test_monitor_prints_frames_until_the_pipe_closes(tmp_path: Path) -> None:
     with ForkedCluster(1, tmp_path) as cluster:
         command = geraft_command("monitor", "--interval", "0.1", "--seeds", cluster.members["n1"])
@@ -88,7 +88,6 @@ def test_monitor_prints_frames_until_the_pipe_closes(tmp_path: Path) -> None:
             assert watching.wait(30) == 1 and watching.stderr.read() == b""
 
 
-@pytest.mark.slow
 def test_narrow_monitor_leaves_out_rates_first() -> None:
     node = {
         "id": "a-node-of-some-length",
@@ -121,7 +120,6 @@ def test_narrow_monitor_leaves_out_rates_first() -> None:
     assert max(map(len, narrow.splitlines())) <= 70
 
 
-@pytest.mark.slow
 def test_only_a_server_that_accepts_and_stays_silent_is_unresponsive(monkeypatch: pytest.MonkeyPatch) -> None:
     def is_unresponsive(address: str, timeout_seconds: float) -> bool:
         with Client([address]) as client, pytest.raises(Unreachable) as raised:
@@ -135,7 +133,6 @@ def test_only_a_server_that_accepts_and_stays_silent_is_unresponsive(monkeypatch
         wait_until("an attempt to connect ends before the timeout", lambda: is_unresponsive(silent, 1.5))
 
 
-@pytest.mark.slow
 def test_status_shows_the_holders_of_read_leases_and_a_refused_one(tmp_path: Path) -> None:
     def lease_lines() -> list[str]:
         printed = run_here("status", "--seeds", cluster.members[leader], "--timeout", "60").stdout
@@ -175,7 +172,6 @@ def test_status_shows_the_holders_of_read_leases_and_a_refused_one(tmp_path: Pat
         assert warnings[0] == "1" and len(set(warnings)) == len(warnings), "one warning for each refusal"
 
 
-@pytest.mark.slow
 def test_status_reports_what_the_leader_knows_of_an_unreachable_holder() -> None:
     peers = [
         {"id": "n2", "has_read_lease": True, "read_lease_refused_seconds": 0.0},

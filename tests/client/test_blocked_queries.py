@@ -12,6 +12,8 @@ import pytest
 import geraft
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 started, may_end = Event(), Event()
 
 
@@ -26,7 +28,6 @@ class Reports(geraft.ReplicatedObject):
         return 1
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits(client_home_read_seconds=1.0)
 def test_read_leaves_a_node_whose_object_is_locked(tmp_path: Path) -> None:
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = """
 import subprocess, sys
@@ -35,7 +37,6 @@ client.apply(commands.put("k", b"2"))
 """
 
 
-@pytest.mark.slow
 def test_changed_host_name_is_resolved_again(tmp_path: Path) -> None:
     if subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False).returncode:
         pytest.skip("only root can give a process an /etc/hosts of its own")

@@ -27,6 +27,8 @@ from geraft.pb import kv_pb2
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 SECRET = "5be1c07d9a3f48e2b6d4a1907c3e85f2d8b0a6c4e1f37925b8d0c6a4e2f19375"
 TIMEOUT_SECONDS = 3600.0
 """The timeout of all calls. A handler that waits for the interrupted call makes its test hang."""
@@ -77,7 +79,6 @@ def test_write_that_interrupts_a_write_works(stores: dict[str, Any], route: str)
     assert counts["saves"] == outcomes["written"] > 3 * outcomes["refused"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ["own", "attach"])
 def test_write_may_interrupt_a_query(stores: dict[str, Any], route: str) -> None:
     counts = stores[route].with_options(exactly_once=True).dict(next(names))
@@ -103,7 +104,6 @@ def test_write_may_interrupt_a_listing_of_the_key_value_store(tmp_path: Path) ->
     assert outcomes.keys() == {"written", "refused"}
 
 
-@pytest.mark.slow
 @SOME_OR_ALL
 def test_write_may_interrupt_the_first_call_of_a_client(tmp_path: Path, every: int) -> None:
     (address,), clients = free_addresses(1), []
@@ -120,7 +120,6 @@ def test_write_may_interrupt_the_first_call_of_a_client(tmp_path: Path, every: i
         assert write_everywhere(write, write, every, renew)["written"]
 
 
-@pytest.mark.slow
 @SOME_OR_ALL
 @pytest.mark.parametrize("route", ["own", "attach"])
 def test_write_may_interrupt_a_statement_of_another_connection(stores: dict[str, Any], route: str, every: int) -> None:

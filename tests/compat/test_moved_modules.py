@@ -22,6 +22,8 @@ from geraft.structures import Sizes
 from geraft.threads import waiters
 from geraft.transport.protocol import outboxes
 
+pytestmark = pytest.mark.slow
+
 
 def test_earlier_and_present_path_give_the_same_module() -> None:
     assert len(PRESENT_PATHS) >= 100
@@ -60,7 +62,6 @@ print(count)
 """
 
 
-@pytest.mark.slow  # exports and imports a release
 @pytest.mark.parametrize(
     ("commit", "count"),
     [

@@ -11,6 +11,8 @@ import geraft
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 SITE = """
 import sys, geraft
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
@@ -32,7 +34,6 @@ class Shop(Structures):
     pass
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("snapshot_of", ["neither", "Structures", "Shop"])
 def test_directory_keeps_opening_under_its_new_name(tmp_path: Path, export: Export, snapshot_of: str) -> None:
     first, second = free_addresses(2)

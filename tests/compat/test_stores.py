@@ -33,6 +33,8 @@ from geraft.storage.lease_file import FORMAT, HEADER, LeaseFile, clear_lease_fil
 from geraft.storage.newcomer_mark import LearnerMark, NewcomerMark
 from geraft.testing.fork_server import run_script
 
+pytestmark = pytest.mark.slow
+
 STORES = Path(__file__).parent / "stores"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in STORES.glob("*.tar.xz"))
 COMMITS = list(tomllib.loads((STORES.parent / "releases.toml").read_text()).values())
@@ -89,9 +91,7 @@ def test_all_releases_that_programs_rely_on_have_stores() -> None:
 
 
 def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
-    """`make test` opens the data of the last release. CI adds that of the others, except costly repetitions."""
-    if release == COMMITS[-1]:
-        return []
+    """CI opens the data of all releases, except costly repetitions."""
     repetitions = {("72b142d", "cluster"), ("f8d2845", "cluster"), ("f8d2845", "groups"), ("f8d2845", "models")}
     repetitions |= {
         (earlier, repeated)
@@ -99,7 +99,7 @@ def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
         for repeated in ("cluster", "groups", "models", "outcomes", "continuous_backup", "encrypted_backup")
     }
     repetitions |= {("5eb6709", repeated) for repeated in ("sql", "databases", "uploads")}
-    return [pytest.mark.extended if (release, part) in repetitions else pytest.mark.slow]
+    return [pytest.mark.extended] if (release, part) in repetitions else []
 
 
 @pytest.mark.parametrize(("release", "part"), [pytest.param(*each, marks=tier_of(*each)) for each in parts()])
@@ -129,7 +129,6 @@ def test_stored_databases_have_page_stores_a_snapshot_and_later_commits(release:
     assert is_ahead == {"default": True, "Archive": False, "late": True}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", [pytest.param("f8d2845", marks=pytest.mark.extended), "2957283"])
 def test_lost_commits_of_a_database_are_noticed(release: str, tmp_path: Path) -> None:
     held = unpack(release, tmp_path)["databases"]
@@ -146,7 +145,6 @@ def kinds_of_files(node: Path) -> set[FileKind]:
     return {found.kind for found in find_files(str(node / "databases"))}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_damaged", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_page_store_of_format_2_is_replaced_also_if_it_is_damaged(is_damaged: bool, tmp_path: Path) -> None:
     held, node = unpack("2957283", tmp_path)["uploads"], tmp_path / "uploads" / "n1"
@@ -346,7 +344,6 @@ def assert_migration_completes(part: str, directory: Path, held: Any) -> None:
     assert kinds_of_files(node) == {FileKind.ROOT, FileKind.DATA}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "number"),
     [
@@ -390,7 +387,6 @@ EDITS = {
 """For each kind of outcome, an edit of till.py that changes it."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("outcome", EDITS)
 def test_replay_is_compared_with_the_stored_outcomes(outcome: str, tmp_path: Path) -> None:
     held = unpack("2957283", tmp_path)["outcomes"]

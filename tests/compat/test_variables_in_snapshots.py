@@ -10,6 +10,8 @@ from released import Export, run
 import geraft
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 SHOP = """
 import sys, geraft
 from geraft.structures import Structures
@@ -34,7 +36,6 @@ with geraft.open(sys.argv[1], Shop, id="n1", members=dict(n1=sys.argv[2]), confi
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("base", ["geraft.ReplicatedObject", "Structures"])
 def test_node_at_level_5_returns_to_release_050(tmp_path: Path, export: Export, base: str) -> None:
     earlier, present = export("5eb6709", "geraft"), Path(geraft.__file__).parent.parent
@@ -43,14 +44,12 @@ def test_node_at_level_5_returns_to_release_050(tmp_path: Path, export: Export, 
     assert outputs == [b"1 1", b"2 1", b"3 2", b"4 1"]
 
 
-@pytest.mark.slow
 def test_release_060_finds_the_variables_in_a_present_snapshot(tmp_path: Path, export: Export) -> None:
     earlier, present = export("d450a23", "geraft"), Path(geraft.__file__).parent.parent
     arguments = "-c", SHOP.format(base="Structures", level=6), tmp_path / "n1", *free_addresses(1)
     assert [run(source, *arguments).strip() for source in (present, earlier)] == [b"1 1", b"2 2"]
 
 
-@pytest.mark.slow
 def test_declared_class_and_release_060_open_each_others_snapshots(tmp_path: Path, export: Export) -> None:
     earlier = export("d450a23", "geraft"), "-c", SHOP.format(base="Structures", level=6)
     declared = SHOP.format(base='Structures, replicated_variables=["Shop.calls"]', level=6)
@@ -81,7 +80,6 @@ with geraft.open(sys.argv[1], Shop, id="n1", members=dict(n1=sys.argv[2])) as sh
 """
 
 
-@pytest.mark.slow
 def test_lazy_global_in_a_snapshot_of_060_stays_until_the_class_declares(tmp_path: Path, export: Export) -> None:
     earlier, present = export("d450a23", "geraft"), Path(geraft.__file__).parent.parent
     arguments = tmp_path / "n1", *free_addresses(1)

@@ -9,6 +9,8 @@ import pytest
 from broken_package import Mutation, noticed_by
 from mutations import MUTATIONS
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 RULE_FILES = (ROOT / "tests" / "core" / "test_rules.py", ROOT / "tests" / "core" / "test_read_leases.py")
 
@@ -46,7 +48,6 @@ def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str] | str
     return failed
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name.replace(" ", "-"))
 def test_a_broken_core_is_noticed(mutation: Mutation, failed: dict[str, set[str] | str]) -> None:
     assert failed[mutation.name] == set(mutation.tests)

@@ -67,6 +67,8 @@ from geraft.core.raft import Raft
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import encoding as records
 
+pytestmark = pytest.mark.slow
+
 # Quorum arithmetic ----------------------------------------------------------------------------------------------------
 
 ids = st.sampled_from("1234567")
@@ -85,7 +87,6 @@ def test_two_quorums_always_meet(one: frozenset[str], other: frozenset[str], vot
         assert one & other & voters
 
 
-@pytest.mark.slow
 @given(st.dictionaries(ids, st.integers(0, 9)), groups)
 def test_the_agreed_value_is_the_highest_that_a_quorum_has_reached(
     values: dict[str, int], groups: list[frozenset[str]]
@@ -115,14 +116,12 @@ def log_with(terms: list[int], batch_sizes: random.Random) -> Log:
 
 
 @given(terms, st.randoms(use_true_random=False))
-@pytest.mark.slow
 def test_the_term_of_an_index(terms: list[int], rng: random.Random) -> None:
     log = log_with(terms, rng)
     assert [log.term_at(index) for index in range(-1, len(terms) + 2)] == [None, 0, *terms, None]
 
 
 @given(terms, st.randoms(use_true_random=False), st.integers(1, 5), st.integers(1, 14), st.integers(1, 6))
-@pytest.mark.slow
 def test_the_first_conflict_is_the_first_index_not_held_with_that_term(
     terms: list[int], rng: random.Random, term: int, first_index: int, size: int
 ) -> None:
@@ -135,7 +134,6 @@ def test_the_first_conflict_is_the_first_index_not_held_with_that_term(
 
 
 @given(terms, st.randoms(use_true_random=False), st.integers(0, 6), st.integers(0, 14))
-@pytest.mark.slow
 def test_the_last_possible_match_is_the_last_entry_not_after_the_other(
     terms: list[int], rng: random.Random, term: int, index: int
 ) -> None:
@@ -168,7 +166,6 @@ def leader_and_follower_may_coexist(ours: list[int], theirs: list[int]) -> bool:
 
 
 @given(terms, st.randoms(use_true_random=False), st.data())
-@pytest.mark.slow
 def test_truncation_leaves_the_same_log_as_appending_less(
     terms: list[int], rng: random.Random, data: st.DataObject
 ) -> None:
@@ -222,7 +219,6 @@ batches = st.one_of(
 
 
 @given(batches)
-@pytest.mark.slow
 def test_batch_survives_encoding(value: EntryBatch) -> None:
     encoded = records.encode_batch(value)
     decoded = records.decode_batch(encoded)
@@ -232,7 +228,6 @@ def test_batch_survives_encoding(value: EntryBatch) -> None:
 
 
 @given(command_batches, st.data())
-@pytest.mark.slow
 def test_part_of_a_batch_survives_encoding(value: EntryBatch, data: st.DataObject) -> None:
     records.encode_batch(value)
     first = data.draw(st.integers(value.first_index, value.last_index))
@@ -243,7 +238,6 @@ def test_part_of_a_batch_survives_encoding(value: EntryBatch, data: st.DataObjec
     assert (decoded.first_index, decoded.last_index) == (first, last)
 
 
-@pytest.mark.slow
 @given(st.binary(max_size=60))
 def test_invalid_bytes_raise_a_typed_error(encoded: bytes) -> None:
     try:
@@ -273,7 +267,6 @@ def test_record_that_the_encoder_never_writes_is_refused(record: pb.EntryBatch) 
 
 
 @given(configurations, st.dictionaries(names, st.just("s1"), max_size=3), names, st.sampled_from(["s1", "s2"]))
-@pytest.mark.slow
 def test_which_senders_are_refused(value: Configuration, heard: dict[str, str], sender: str, store: str) -> None:
     refusal = refusal_of(value, heard, sender, store)
     member = value.members.get(sender)
@@ -300,7 +293,6 @@ settled = st.builds(
 
 
 @given(settled, changes_wanted)
-@pytest.mark.slow
 def test_each_step_of_a_change_is_safe_and_the_change_ends(now: Configuration, wanted: MembershipChange) -> None:
     """Majorities before and after each step overlap, and every new voter was a learner before (4.1, 4.2.1, 4.3)."""
     try:

@@ -64,6 +64,8 @@ from geraft.core.messages import AppendEntriesReply, RequestVote, RequestVoteRep
 from geraft.core.settings import Settings
 from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
 
+pytestmark = pytest.mark.slow
+
 TICK_SECONDS = 0.02
 STORMY_SECONDS = 20.0
 CALM_SECONDS = 8.0
@@ -387,7 +389,6 @@ def test_cluster_is_safe_under_faults_and_live_after_them(seed: int) -> None:
     check_it_lives(play(seed))
 
 
-@pytest.mark.slow
 def test_members_change_under_faults() -> None:
     changes_done = 0
     for seed in [FIRST_SEED + more for more in CHOSEN_AS_MEMBERS_CHANGE]:
@@ -406,7 +407,6 @@ def test_many_more_seeds() -> None:
         check_it_lives(play(seed, changing=seed % 2 == 0))
 
 
-@pytest.mark.slow
 def test_equal_seeds_give_equal_histories() -> None:
     one, other = play(FIRST_SEED), play(FIRST_SEED)
     assert one.history.committed == other.history.committed

@@ -39,6 +39,8 @@ import geraft
 import geraft.db
 from geraft.structures import Structures
 
+pytestmark = pytest.mark.slow
+
 CI_EXAMPLES = 40
 READ_AHEAD_ROWS = 128
 
@@ -299,7 +301,6 @@ def compare(directory: Path, count: int, chosen_seed: int | None = None) -> Coun
     return databases.totals
 
 
-@pytest.mark.slow
 def test_drawn_steps_give_the_results_of_sqlite3(tmp_path: Path) -> None:
     print(dict(compare(tmp_path, CI_EXAMPLES)))
 

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("apsw", reason="make .venv/dev installs it")
 
 PROGRAM = """
@@ -23,7 +25,6 @@ sys.cycle += [sys.cycle, [*modules, apsw]]
 """
 
 
-@pytest.mark.slow  # starts an interpreter
 def test_connection_that_outlives_the_modules_is_closed_without_a_crash(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, timeout=100, check=False

@@ -53,6 +53,8 @@ from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 Connect = Callable[..., Connection]
 LONE = {"id": "n1", "members": {"n1": "127.0.0.1:0"}}
 ANY_THREAD: dict[str, Any] = {"isolation_level": None, "check_same_thread": False}
@@ -500,7 +502,6 @@ def append(store: Any, text: str, **options: Any) -> list[Any]:
         return connection.execute(f"{APPEND} RETURNING v", (text,)).fetchall()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("endless_leases")
 def test_lease_of_a_killed_process_ends_before_it_would_expire(lone: Any, tmp_path: Path) -> None:
     with attached_holder(tmp_path) as holder:
@@ -508,7 +509,6 @@ def test_lease_of_a_killed_process_ends_before_it_would_expire(lone: Any, tmp_pa
         assert append(lone, "next") == [("next",)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("idle_seconds", [60.0, 1.0])
 def test_silent_process_keeps_its_lease_for_its_idle_seconds(lone: Any, tmp_path: Path, idle_seconds: float) -> None:
     with (
@@ -528,7 +528,6 @@ def test_silent_process_keeps_its_lease_for_its_idle_seconds(lone: Any, tmp_path
     assert append(lone, "") == [("holder",)]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("endless_leases")
 def test_patched_process_reports_the_use_of_its_spare_before_it_goes_on(lone: Any, tmp_path: Path) -> None:
     program = """
@@ -561,7 +560,6 @@ connection.commit()
     assert holder.returncode == 0
 
 
-@pytest.mark.slow
 def test_open_transaction_survives_a_restart_of_its_node(tmp_path: Path, pool: ThreadPoolExecutor) -> None:
     with ExitStack() as stack:
         with geraft.open(tmp_path, Structures, **LONE) as first, closing(geraft.db.connect(first)) as connection:
@@ -578,7 +576,6 @@ def test_open_transaction_survives_a_restart_of_its_node(tmp_path: Path, pool: T
 # A change of the leader
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.usefixtures("endless_leases")
 def test_holder_and_the_order_of_writers_survive_a_change_of_the_leader(

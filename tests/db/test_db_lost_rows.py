@@ -17,6 +17,8 @@ from undurable_commits import undurable_until_awaited
 
 from geraft.db import Connection, TransactionAborted
 
+pytestmark = pytest.mark.slow
+
 Connect = Callable[..., Connection]
 INSERT = "INSERT INTO t VALUES (2, 0)"
 

@@ -13,6 +13,8 @@ import pytest
 
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 WORKER = """
 import json, sys
 from concurrent.futures import ThreadPoolExecutor
@@ -109,7 +111,6 @@ def cleanup() -> Iterator[ExitStack]:
         yield stack
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits(call_seconds=1000.0, call_database_seconds=1000.0)
 def test_only_web_requests_fail_at_once_without_a_majority(tmp_path: Path, cleanup: ExitStack) -> None:
     """An election and the limits of calls last longer than the test may, so a call that returns has not waited."""

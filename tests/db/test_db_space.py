@@ -22,6 +22,8 @@ from geraft.pages.files.names import FileKind, find_files
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def megabytes_in(directory: Path) -> float:
     size_bytes = 0
@@ -31,7 +33,6 @@ def megabytes_in(directory: Path) -> float:
     return size_bytes / 1e6
 
 
-@pytest.mark.slow
 def test_whole_directory_of_an_idle_node_shrinks_after_vacuum(tmp_path: Path) -> None:
     options: dict[str, Any] = {
         "id": "n1",
@@ -112,7 +113,6 @@ def test_transaction_whose_temporary_files_do_not_fit_is_refused(
     assert connect().execute("SELECT id FROM t").fetchall() == [(1,), (3,)]
 
 
-@pytest.mark.slow
 def test_statement_raises_full_also_if_its_rollback_lacks_room(
     connect: Callable[..., geraft.db.Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,7 +130,6 @@ def test_statement_raises_full_also_if_its_rollback_lacks_room(
     assert connect().execute("SELECT * FROM t").fetchall() == [(1, 0), (3, 0)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("start", ["alone", "in a transaction", "in a function"])
 def test_rule_27_nothing_of_a_transaction_is_committed_after_a_temporary_file_has_failed(
     connect: Callable[..., geraft.db.Connection], monkeypatch: pytest.MonkeyPatch, start: str
@@ -170,7 +169,6 @@ def test_rule_27_nothing_of_a_transaction_is_committed_after_a_temporary_file_ha
             assert other.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "status"), [("", 1), ("n\n", 1), ("y\n", 0)])
 def test_command_drops_a_database_only_after_a_confirmation(
     store: Any, name: str, connect: Callable[..., geraft.db.Connection], answer: str, status: int

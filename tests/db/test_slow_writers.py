@@ -15,6 +15,8 @@ from geraft.db import Connection, keeper, slow_writers
 from geraft.testing.cluster import wait_until
 from geraft.testing.idle import wait_until_idle
 
+pytestmark = pytest.mark.slow
+
 SLOW_SECONDS = 0.15
 
 

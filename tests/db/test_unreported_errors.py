@@ -12,6 +12,8 @@ import pytest
 from geraft.db import Connection, TransactionAborted
 from geraft.db.adapter import callbacks
 
+pytestmark = pytest.mark.slow
+
 Connect = Callable[..., Connection]
 INSERT = "INSERT INTO users SELECT 'guest of ' || name FROM users NOT INDEXED"
 WRITES = [

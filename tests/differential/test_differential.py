@@ -25,6 +25,8 @@ from differential.structure_calls import StructureCalls
 from differential.subclass_calls import Shop, ShopCalls
 from geraft.common.versions import FEATURE_LEVEL
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 QUICK_LENGTHS = {
     "objects": 500,
@@ -43,11 +45,7 @@ def other_process() -> Iterator[OtherProcess]:
         yield other
 
 
-@pytest.mark.parametrize(
-    "level",
-    [pytest.param(level, marks=() if level in (FEATURE_LEVEL, RISING) else pytest.mark.slow) for level in LEVELS],
-    ids=lambda level: "rising" if level == RISING else str(level),
-)
+@pytest.mark.parametrize("level", LEVELS, ids=lambda level: "rising" if level == RISING else str(level))
 @pytest.mark.parametrize("machine", MACHINES)
 def test_replicas_do_not_differ(other_process: OtherProcess, machine: str, level: int) -> None:
     length = QUICK_LENGTHS[machine]
@@ -100,7 +98,6 @@ def test_most_calls_of_each_command_are_accepted_and_some_have_an_effect(
     assert shallow == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "snapshot"), [(FailingReplica, "full snapshot"), (FailingReferringReplica, "reference")]
 )

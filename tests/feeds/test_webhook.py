@@ -24,6 +24,8 @@ from geraft.pages.commands import Kind, encode_request
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.webhook import SIGNATURE, Webhook, is_genuine, signature
 
+pytestmark = pytest.mark.slow
+
 SECRET = "a secret"
 
 
@@ -84,7 +86,6 @@ def receiver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Receiver]:
     receiver.die()
 
 
-@pytest.mark.slow
 def test_rejected_request_is_repeated_before_later_ones(receiver: Receiver) -> None:
     receiver.does = ["500", "hang", "redirect", "404"]
     with single() as node, Webhook(node, receiver.url, secret=SECRET, timeout_seconds=1.0) as hook:
@@ -137,7 +138,6 @@ def test_next_leader_continues_at_the_stored_position(receiver: Receiver) -> Non
         assert list(dict.fromkeys(receiver.commands)) == sent, "none is missing or too early; some may come again"
 
 
-@pytest.mark.slow
 def test_only_the_leader_sends() -> None:
     """Each node has its own receiver here, which shows the sender."""
     leaders: set[str] = set()
@@ -180,7 +180,6 @@ def credentials_of(directory: Path) -> tuple[Path, Path]:
     return certificate, key
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("openssl"), reason="it makes the certificate")
 def test_receiver_needs_a_valid_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhook, "RETRY_SECONDS", 0.02)

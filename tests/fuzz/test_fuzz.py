@@ -8,11 +8,12 @@ from fuzzing import TARGETS, Target, fuzz
 from geraft.core import entries
 from geraft.pb import geraft_pb2 as pb
 
+pytestmark = pytest.mark.slow
+
 MUTATIONS = {"core": 10, "scenario": 5, "file_store": 20, "sqlite_store": 40, "page_command": 50, "frames": 60}
 """The number of mutations for the targets whose inputs take milliseconds. All others get 200."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_corpus_and_almost_valid_bytes_are_decoded_or_rejected(name: str) -> None:
     """Some hundred inputs beside the corpus. Four times as many reached no lines that the corpus does not reach."""
@@ -23,7 +24,6 @@ def test_corpus_and_almost_valid_bytes_are_decoded_or_rejected(name: str) -> Non
     assert outcome.good, "no example is a good one: the fuzzing begins nowhere"
 
 
-@pytest.mark.slow
 def test_decoder_with_an_undocumented_error_is_detected() -> None:
     """The input is a valid batch, followed by a term that no store can hold."""
 

@@ -24,6 +24,8 @@ from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import wait_until
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def nodes(certificates: Certificates, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
@@ -89,7 +91,6 @@ def answer_of(client: Client, address: str, kind: CallKind, message: bytes, pret
     return call.result(60.0, AssertionError)
 
 
-@pytest.mark.slow
 def test_calling_for_another_client_grants_no_further_rights(nodes: Nodes, admin: Client, web: Client) -> None:
     (address, *_) = nodes.members.values()
     with pytest.raises(AccessDenied, match="client web may not"):
@@ -104,7 +105,6 @@ def test_calling_for_another_client_grants_no_further_rights(nodes: Nodes, admin
         web.set_access("web", write=[""])
 
 
-@pytest.mark.slow
 def test_access_rule_applies_to_single_rpcs(nodes: Nodes, admin: Client, web: Client) -> None:
     for address in nodes.members.values():
         channel = web._gateway.connection(address).channel
@@ -123,7 +123,6 @@ def test_access_rule_applies_to_single_rpcs(nodes: Nodes, admin: Client, web: Cl
     assert admin.read(commands.get("users/ann"))
 
 
-@pytest.mark.slow
 def test_a_feed_has_only_commands_for_keys_that_may_be_read(admin: Client, web: Client) -> None:
     admin.apply(commands.put("users/bob", b"x"))
     admin.apply(commands.put("orders/9", b"last"))
@@ -143,7 +142,6 @@ def test_a_feed_has_only_commands_for_keys_that_may_be_read(admin: Client, web: 
         web.ask_feed(whole)
 
 
-@pytest.mark.slow
 def test_client_can_not_move_a_feed_whose_name_it_may_not_write(nodes: Nodes, admin: Client, web: Client) -> None:
     billing = admin.feed("billing", after=0, timeout_seconds=60.0)
     next(billing)
@@ -170,7 +168,6 @@ def web_acts() -> Any:
     return FeedRequest(after=0, bytes_max=1000, acts=True)
 
 
-@pytest.mark.slow
 def test_access_rule_applies_to_the_web_page(nodes: Nodes, admin: Client) -> None:
     with nodes["n1"].make_client() as page:
         for_web = page.acting_for("client web with the role write", "web")
@@ -182,7 +179,6 @@ def test_access_rule_applies_to_the_web_page(nodes: Nodes, admin: Client) -> Non
         assert page.read(commands.get("users/ann"))
 
 
-@pytest.mark.slow
 def test_access_command_sets_lists_and_deletes_rules(
     certificates: Certificates, nodes: Nodes, admin: Client, web: Client
 ) -> None:
@@ -206,7 +202,6 @@ def test_access_command_sets_lists_and_deletes_rules(
     assert admin.access() == (AccessRule("web", ("prices/",), ("orders/",)),)
 
 
-@pytest.mark.slow
 def test_access_rules_require_certificates() -> None:
     nodes = Nodes(1)
     nodes.start()
@@ -225,7 +220,6 @@ def acts_of(node: RaftNode) -> list[tuple[str, str]]:
     return [(item.who, item.did) for item in feed if isinstance(item, AdminAct)]
 
 
-@pytest.mark.slow
 def test_audit_log_names_the_caller_of_each_admin_action(
     certificates: Certificates, nodes: Nodes, admin: Client, tmp_path: Path
 ) -> None:

@@ -57,6 +57,7 @@ def elections(cluster: Cluster, node: str) -> Mapping[str, int]:
         return client.measurements(cluster.address(node)).elections
 
 
+@pytest.mark.slow
 def test_killed_follower_catches_up_after_its_restart(cluster: Cluster) -> None:
     leader = cluster.leader()
     follower = next(node for node in cluster.members if node != leader)
@@ -71,6 +72,7 @@ def test_killed_follower_catches_up_after_its_restart(cluster: Cluster) -> None:
     assert cluster.status(leader).term == term, "the loss of a follower causes no election"
 
 
+@pytest.mark.slow
 def test_killing_all_nodes_at_once_loses_nothing(cluster: Cluster) -> None:
     with Writers(cluster, "all-killed") as writers:
         writers.wait_for_more()
@@ -81,6 +83,7 @@ def test_killing_all_nodes_at_once_loses_nothing(cluster: Cluster) -> None:
     assert_nothing_lost(cluster, writers)
 
 
+@pytest.mark.slow
 def test_write_in_progress_at_quorum_loss_ends_as_outcome_unknown(cluster: Cluster) -> None:
     leader = cluster.leader()
     followers = set(cluster.members) - {leader}
@@ -101,6 +104,7 @@ def test_write_in_progress_at_quorum_loss_ends_as_outcome_unknown(cluster: Clust
         assert decode_value(client.read(get("in flight"))) in (b"before", b"after")
 
 
+@pytest.mark.slow
 def test_two_hundred_threads_write_at_once_through_one_client(cluster: Cluster) -> None:
     with cluster.client(timeout_seconds=60) as client, ThreadPoolExecutor(200) as threads:
         all_here = threading.Barrier(200)
@@ -115,6 +119,7 @@ def test_two_hundred_threads_write_at_once_through_one_client(cluster: Cluster) 
             assert decode_value(client.read(get(f"threads/{number}/4"))) == b"%d" % number
 
 
+@pytest.mark.slow
 @pytest.mark.real_limits("member_patience_seconds")
 def test_leader_suspended_for_five_seconds_steps_down_and_serves_no_stale_read(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=KEEPS_LEADER) as cluster, cluster.client() as client:
@@ -157,6 +162,7 @@ def test_leader_suspended_for_five_seconds_steps_down_and_serves_no_stale_read(t
         cluster.wait_until_even()
 
 
+@pytest.mark.slow
 def test_a_large_value_reaches_all_nodes(cluster: Cluster) -> None:
     large_value_reaches_all(cluster, 14, 16 * MIB)
 
@@ -182,6 +188,7 @@ def large_value_reaches_all(cluster: Cluster, mib: int, message_bytes_max: int) 
         write_surely(client, "large", b"small again")  # later tests need not replicate it
 
 
+@pytest.mark.slow
 def test_peer_that_was_down_from_the_start_joins_later(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     try:

@@ -13,6 +13,8 @@ from cluster_stories import Writers, assert_nothing_lost
 from geraft.kv import decode_value, get, put
 from geraft.testing.cluster import Cluster, DidNotStart, wait_until
 
+pytestmark = pytest.mark.slow
+
 ROOM_BYTES = 128 * 1024
 
 
@@ -36,7 +38,6 @@ def fill_disk(cluster: Cluster, node: str) -> None:
     resource.prlimit(cluster.nodes[node].pid, resource.RLIMIT_FSIZE, (limit, hard))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_full_disk_stops_only_its_own_node(cluster: Cluster, role: str) -> None:
     leader = cluster.leader()

@@ -13,7 +13,7 @@ from geraft import Config
 from geraft.kv import decode_value, get
 from geraft.testing.cluster import Cluster, LinkedCluster, wait_until, write_surely
 
-pytestmark = pytest.mark.real_limits("member_patience_seconds")
+pytestmark = [pytest.mark.slow, pytest.mark.real_limits("member_patience_seconds")]
 
 NODES = ("n1", "n2", "n3")
 

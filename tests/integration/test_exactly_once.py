@@ -16,6 +16,8 @@ from geraft.client import Client
 from geraft.errors import OutcomeUnknown
 from geraft.testing.cluster import Cluster, wait_until
 
+pytestmark = pytest.mark.slow
+
 PAUSE_SECONDS = 0.02
 """Pause of each caller between two writes. It leaves CPU time to the nodes."""
 PROGRAMS = str(Path(__file__).parent / "programs")
@@ -160,7 +162,6 @@ def test_rule_c1_each_write_is_applied_once_while_leaders_are_killed_and_all_res
     assert len(set(answers)) == len(answers), "each write has an answer of its own"
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits("member_patience_seconds", "client", "connection_silence_seconds")
 def test_suspended_leader_delays_writes_for_a_bounded_time_and_repeats_none(tmp_path: Path) -> None:
     """It keeps its connections but sends nothing. Its pending writes are repeated elsewhere, and it resumes them
@@ -182,7 +183,6 @@ def test_suspended_leader_delays_writes_for_a_bounded_time_and_repeats_none(tmp_
             assert held == dict.fromkeys(tellers.done, 1)
 
 
-@pytest.mark.slow
 def test_crashed_client_does_not_hinder_the_next_one(cluster: Cluster) -> None:
     first = exactly_once_client(cluster)
     tellers = Tellers(first, "crashed", callers=4)
@@ -209,7 +209,6 @@ def test_crashed_client_does_not_hinder_the_next_one(cluster: Cluster) -> None:
         assert all(held.get(name, 0) <= 1 for name in tellers.unknown)
 
 
-@pytest.mark.slow
 def test_only_writes_without_a_session_end_as_outcome_unknown(cluster: Cluster) -> None:
     """Compares the same sequence of kills with and without a session."""
     with Client(list(cluster.members.values()), 60.0) as plain, exactly_once_client(cluster) as client:

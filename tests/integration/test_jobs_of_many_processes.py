@@ -21,6 +21,8 @@ from geraft.errors import GeraftError
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = Path(__file__).parent / "programs" / "job_worker.py"
 IDS = ("n1", "n2", "n3")
@@ -29,7 +31,7 @@ IDS = ("n1", "n2", "n3")
 @pytest.mark.parametrize(
     ("processes", "slots", "until_killed"),
     [
-        pytest.param(1, 40, 15, marks=pytest.mark.slow, id="a-few"),
+        pytest.param(1, 40, 15, id="a-few"),
         pytest.param(4, 1000, 100, marks=pytest.mark.long, id="a-thousand"),
     ],
 )

@@ -31,6 +31,8 @@ from geraft.testing.cluster import Cluster, DidNotStart, NodeProcess, free_addre
 from geraft.testing.fork_server import run_program
 from geraft.transport.protocol.failures import error_from_rpc
 
+pytestmark = pytest.mark.slow
+
 ROOT = str(Path(__file__).resolve().parents[2])
 
 
@@ -105,7 +107,6 @@ def test_cluster_grows_from_one_node_and_survives_a_power_failure(one: Cluster, 
     assert_nothing_lost(cluster, writers)
 
 
-@pytest.mark.slow
 def test_adding_a_silent_server_fails_with_its_address_and_changes_nothing(one: Cluster) -> None:
     cluster, nobody = one, free_addresses(1)[0]
     with cluster.client(30) as client, Writers(cluster, "going-on", callers=2) as writers:
@@ -120,7 +121,6 @@ def test_adding_a_silent_server_fails_with_its_address_and_changes_nothing(one: 
             client.remove_server("n9")
 
 
-@pytest.mark.slow
 def test_read_replica_serves_stale_reads_and_forwards_other_calls(one: Cluster) -> None:
     cluster = one
     with cluster.client() as client:
@@ -143,7 +143,6 @@ def test_read_replica_serves_stale_reads_and_forwards_other_calls(one: Cluster) 
         assert "n2  " + replica + "  learner" in geraft("demote", "n2", "--seeds", replica)
 
 
-@pytest.mark.slow
 def test_removed_leader_rejoins_with_an_empty_store(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client(30) as client:
         leader = cluster.leader()

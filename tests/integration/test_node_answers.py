@@ -23,6 +23,8 @@ from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Nodes]:

@@ -20,6 +20,8 @@ sys.path.insert(0, str(Path(__file__).parent / "programs"))
 
 from opener import Tally
 
+pytestmark = pytest.mark.slow
+
 KILLS = 3
 
 

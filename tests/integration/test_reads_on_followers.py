@@ -25,6 +25,8 @@ from geraft.testing.cluster import LinkedCluster, free_addresses, wait_until
 from geraft.testing.idle import wait_until_idle
 from geraft.transport.protocol.frames import FrameConnection
 
+pytestmark = pytest.mark.slow
+
 
 def confirms(node: RaftNode) -> bool:
     return node._runtime.local_reads.confirms_in_one_round_trip
@@ -190,7 +192,6 @@ def read_at(address: str, key: str, timeout_seconds: float) -> bytes:
         return bytes(RaftStub(channel).RequestApply(asked, timeout=timeout_seconds + 5).message)
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits("member_patience_seconds")
 @pytest.mark.parametrize("size", [3, 5])
 def test_rule_23_follower_of_a_deposed_leader_gives_no_stale_answer(tmp_path: Path, size: int) -> None:

@@ -21,6 +21,8 @@ from geraft.sql import Database
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.extended
+
 MB = 10**6
 ITEM_BYTES = MB // 2
 ITEMS = 40
@@ -152,7 +154,6 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
         subprocess.run(["umount", "--lazy", site.disk], check=True)
 
 
-@pytest.mark.extended
 def test_node_returns_with_the_space_that_its_status_has_asked_for(site: Site) -> None:
     site.leave_free(10 * MB)
     missing_bytes = site.missing_bytes()
@@ -163,7 +164,6 @@ def test_node_returns_with_the_space_that_its_status_has_asked_for(site: Site) -
     site.wait_until_caught_up()
 
 
-@pytest.mark.extended
 def test_node_without_room_keeps_its_data_and_returns_once_space_is_added(site: Site) -> None:
     index = site.node("n3").status().last_applied
     site.return_without_room()

@@ -23,8 +23,9 @@ from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.namespaces import unavailable
 from geraft.transport.serving.unix_socket import listen_unix
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.linux
 @pytest.mark.parametrize(("ids", "role"), [("n1", "spawn"), ("n1 n2 n3", "")])
 def test_commands_and_pages_work_in_a_second_container(tmp_path: Path, ids: str, role: str) -> None:

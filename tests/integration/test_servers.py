@@ -21,6 +21,8 @@ from web_sites import ROOT, ask, running, wait_until_it_serves, write_files_of_t
 from geraft.client import Client
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 GUNICORN = ["-m", "gunicorn", "-b", "HOST:PORT"]
 UVICORN = ["-m", "uvicorn", "--host", "HOST", "--port", "PORT", "site_async:app"]
 UWSGI = ["-c", "from pyuwsgi import run; run()", "--http", "HOST:PORT", "--die-on-term"]

@@ -23,6 +23,8 @@ from geraft.opening import storage_in
 from geraft.storage.store_lock import holder_of, is_held
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
 PAGES = """
@@ -116,7 +118,6 @@ def write_project(release: Path) -> None:
             file.write(own + blocks[name])
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machines: list[Machine]) -> None:
     first, *spares = machines
@@ -155,9 +156,7 @@ def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machin
 
 
 @pytest.mark.linux
-@pytest.mark.parametrize(
-    "role", [pytest.param("spawn", marks=pytest.mark.slow), pytest.param("", marks=pytest.mark.extended)]
-)
+@pytest.mark.parametrize("role", ["spawn", pytest.param("", marks=pytest.mark.extended)])
 def test_no_visitor_gets_an_error_while_the_site_grows(tmp_path: Path, machines: list[Machine], role: str) -> None:
     first, second, third = machines
     write_project(release := tmp_path / "release")

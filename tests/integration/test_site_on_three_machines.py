@@ -11,10 +11,11 @@ import pytest
 
 from geraft.testing.namespaces import unavailable
 
-pytestmark = [pytest.mark.required] if os.geteuid() == 0 else []
+pytestmark = [pytest.mark.slow]
+if os.geteuid() == 0:
+    pytestmark.append(pytest.mark.required)
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_site_grows_replaces_a_machine_and_rotates_its_secret_by_starts_and_stops(tmp_path: Path) -> None:
     pytest.importorskip("geraft_django", reason="make .venv/dev installs it")

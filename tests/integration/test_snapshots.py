@@ -13,6 +13,8 @@ from geraft.client import Client
 from geraft.kv import decode_value, get
 from geraft.testing.cluster import Cluster, LinkedCluster, wait_until, write_surely
 
+pytestmark = pytest.mark.slow
+
 COPIES = ("--snapshot-every", "100", "--trailing-entries", "20")
 
 

@@ -22,6 +22,8 @@ from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.linearizability import Operation, assert_linearizable
 from geraft.testing.models import Allowance, Counter, FencedLock, Hold, KeyValue, Release
 
+pytestmark = pytest.mark.slow
+
 IDS = ("n1", "n2", "n3")
 MODELS = {
     "lock": FencedLock(),
@@ -71,7 +73,7 @@ def with_leases_that_end(calls: list[Operation]) -> list[Operation]:
 @pytest.mark.parametrize(
     "kills",
     [
-        pytest.param(3, marks=pytest.mark.slow, id="a-few"),
+        pytest.param(3, id="a-few"),
         pytest.param(60, marks=[pytest.mark.long, pytest.mark.timeout(900)], id="many"),
     ],
 )

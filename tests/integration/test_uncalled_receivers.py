@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 SHOP = """
 from geraft import signals
 from geraft.structures import Structures
@@ -45,7 +47,6 @@ with geraft.open("n1", shop.Shop, id="n1", members={"n1": "127.0.0.1:0"}, role="
 """
 
 
-@pytest.mark.slow
 def test_each_receiver_that_the_node_process_lacks_gets_one_warning(tmp_path: Path) -> None:
     pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
     (tmp_path / "shop.py").write_text(SHOP)

@@ -16,10 +16,11 @@ from geraft.security.secret import new_secret
 from geraft.storage.store_lock import holder_of, is_held
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = Path(__file__).with_name("programs") / "worker_without_grpc.py"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("framework", "mode", "has_secret"),
     [

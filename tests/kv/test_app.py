@@ -29,6 +29,8 @@ from geraft.pb import kv_pb2 as pb
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
 
+pytestmark = pytest.mark.slow
+
 
 def write(app: KeyValueApp, command: bytes) -> CommandReply:
     return decode_command_reply(app.process_write(command, 1))
@@ -132,7 +134,6 @@ def test_list_reflects_added_and_deleted_keys() -> None:
     assert pairs_of(app) == []
 
 
-@pytest.mark.slow
 def test_list_during_writes_is_consistent() -> None:
     """One thread moves a number through many keys, in order, and adds keys. Every list must be consistent."""
     app = KeyValueApp()

@@ -6,9 +6,12 @@ import json
 import textwrap
 from pathlib import Path
 
+import pytest
 from imitated import run_python
 
 from geraft.testing.cluster import free_addresses
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import json, sys

@@ -22,6 +22,8 @@ from geraft.objects.values import Unserializable
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 
 def with_keyword(keyword: str, base: str = "ReplicatedObject") -> Edit:
     return f"{base}):", f"{base}, {keyword}):"

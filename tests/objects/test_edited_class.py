@@ -21,6 +21,8 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.replay_check import VARIABLE
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
@@ -94,7 +96,6 @@ def test_rule_20_replay_of_a_wrapped_class_is_compared(machine: Machine) -> None
         pass
 
 
-@pytest.mark.slow
 def test_error_names_the_first_entry_that_differs(machine: Machine) -> None:
     with machine.run_and_crash(LARGE) as bank:
         indexes = [bank.deposit.commit("bob", cents) for cents in (1, 2, 30, 40)]
@@ -103,7 +104,6 @@ def test_error_names_the_first_entry_that_differs(machine: Machine) -> None:
         machine.run(LARGE, ("1000", "10"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["many", "later", "exactly once"])
 def test_each_way_to_call_is_compared_after_a_snapshot(machine: Machine, how: str) -> None:
     with machine.run_and_crash(LARGE, RESULT) as bank:
@@ -119,7 +119,6 @@ def test_each_way_to_call_is_compared_after_a_snapshot(machine: Machine, how: st
         machine.run(LARGE, RESULT, FEE)
 
 
-@pytest.mark.slow
 def test_state_hash_of_the_cluster_is_compared(tmp_path: Path) -> None:
     hashed = (
         "    @geraft.query",
@@ -155,7 +154,6 @@ def test_rule_20_failed_calls_of_a_single_node_stay_failed_after_a_crash_and_a_f
         wait_until("a snapshot, which new members get instead of the entries", lambda: raft.sendable_after >= index)
 
 
-@pytest.mark.slow
 def test_rule_20_member_of_a_cluster_does_not_start_if_a_failed_call_succeeds(tmp_path: Path) -> None:
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     first, second = (Machine(tmp_path, id, members) for id in members)
@@ -167,7 +165,6 @@ def test_rule_20_member_of_a_cluster_does_not_start_if_a_failed_call_succeeds(tm
         first.run(FIX)
 
 
-@pytest.mark.slow
 def test_rule_20_failure_is_synced_before_its_answer_and_nothing_else_is(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -184,7 +181,6 @@ def test_rule_20_failure_is_synced_before_its_answer_and_nothing_else_is(
         assert synced == ["outcomes-1", "snapshots"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("base", [(), (STRUCTURES,)])
 def test_edits_that_change_no_outcome_start_after_a_crash(machine: Machine, base: Any) -> None:
     varying = "super().__init__()", "super().__init__(); self.started = __import__('time').time(); self._cache = []"
@@ -202,7 +198,6 @@ def test_edits_that_change_no_outcome_start_after_a_crash(machine: Machine, base
         assert bank.all() == {"bob": 5}
 
 
-@pytest.mark.slow
 def test_replay_waits_for_a_name_that_is_defined_after_the_start(machine: Machine) -> None:
     helper = "+ cents", "+ cents - fee()"
     with machine.run_and_crash(helper, ("LIMIT =", "def fee(): return 1\nLIMIT =")) as bank:
@@ -215,7 +210,6 @@ def test_replay_waits_for_a_name_that_is_defined_after_the_start(machine: Machin
         assert bank.all() == {"bob": 4}
 
 
-@pytest.mark.slow
 def test_node_that_stops_within_its_replay_makes_no_snapshot(machine: Machine) -> None:
     with machine.run_and_crash(LARGE) as bank:
         bank.deposit("bob", 5)
@@ -226,7 +220,6 @@ def test_node_that_stops_within_its_replay_makes_no_snapshot(machine: Machine) -
         assert bank.all() == {"bob": 11}
 
 
-@pytest.mark.slow
 def test_long_replay_continues_after_the_start_and_stops_the_node(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,7 +239,6 @@ def test_long_replay_continues_after_the_start_and_stops_the_node(
         assert bank.all() == {"bob": 5}
 
 
-@pytest.mark.slow
 def test_outcomes_of_entries_that_the_log_lacks_are_ignored(machine: Machine) -> None:
     with machine.run(RESULT) as bank:
         bank.deposit("bob", 5)
@@ -294,7 +286,6 @@ def test_rule_20_undo_that_would_change_a_result_stops_the_node(machine: Machine
 CLOSE = "del self.balances[account]"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("base", [(), (LARGE,)])
 def test_undo_keeps_shared_values_and_time_zones(machine: Machine, base: Any) -> None:
     first = (
@@ -311,7 +302,6 @@ def test_undo_keeps_shared_values_and_time_zones(machine: Machine, base: Any) ->
         assert bank.close("bob") == (4, "2026-05-20T00:00:00+02:00")
 
 
-@pytest.mark.slow
 def test_operator_can_accept_an_undo_that_differs(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     edits = LARGE, (CLOSE, "return __import__('uuid').uuid4()")
     with machine.run(*edits) as bank:
@@ -328,7 +318,6 @@ def test_operator_can_accept_an_undo_that_differs(machine: Machine, monkeypatch:
         assert bank.all() == {"bob": 5}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("base", [(), (STRUCTURES,)])
 def test_dataclass_may_gain_a_field_after_a_crash(machine: Machine, base: Any, tmp_path: Path) -> None:
     def with_fields(fields: str) -> tuple[tuple[str, str], ...]:
@@ -347,7 +336,6 @@ def test_dataclass_may_gain_a_field_after_a_crash(machine: Machine, base: Any, t
         assert bank.close("eve")[0].page == 0
 
 
-@pytest.mark.slow
 def test_attributes_are_compared_at_the_state_checks_of_a_cluster(tmp_path: Path) -> None:
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     first, second = (Machine(tmp_path, id, members) for id in members)
@@ -364,7 +352,6 @@ def test_attributes_are_compared_at_the_state_checks_of_a_cluster(tmp_path: Path
     first.run(*base).node.stop()
 
 
-@pytest.mark.slow
 def test_rule_20_single_node_keeps_a_failure_only_if_a_snapshot_can_replace_it(machine: Machine) -> None:
     with machine.run() as bank:
         bank.deposit("bob", 1)
@@ -375,7 +362,6 @@ def test_rule_20_single_node_keeps_a_failure_only_if_a_snapshot_can_replace_it(m
     machine.run().node.stop()  # the remedy that the error names
 
 
-@pytest.mark.slow
 def test_member_with_a_feed_gets_entries_instead_of_a_snapshot_after_a_restart(machine: Machine) -> None:
     with machine.run() as bank:
         index = bank.deposit.commit("bob", 1)
@@ -387,7 +373,6 @@ def test_member_with_a_feed_gets_entries_instead_of_a_snapshot_after_a_restart(m
         assert index <= raft.sendable_after < later <= raft.snapshot.index
 
 
-@pytest.mark.slow
 def test_earlier_code_may_stay_as_a_version(machine: Machine) -> None:
     with machine.run_and_crash() as bank:
         use(bank)
@@ -400,7 +385,6 @@ def test_earlier_code_may_stay_as_a_version(machine: Machine) -> None:
         assert bank.all() == {"bob": 5}
 
 
-@pytest.mark.slow
 def test_operator_accepts_one_replay_in_which_failed_calls_stay_failed(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -421,7 +405,6 @@ def test_operator_accepts_one_replay_in_which_failed_calls_stay_failed(
         machine.run()
 
 
-@pytest.mark.slow
 def test_edited_code_does_not_start_from_the_spare_snapshot(machine: Machine) -> None:
     with machine.run() as bank:
         bank.node.wait_for_leader()
@@ -435,7 +418,6 @@ def test_edited_code_does_not_start_from_the_spare_snapshot(machine: Machine) ->
         machine.run(FEE)
 
 
-@pytest.mark.slow
 def test_node_that_waits_at_an_entry_makes_its_last_snapshot_before_it(machine: Machine) -> None:
     stuck = "del self.balances[account]", "self.balances.clear(); raise MemoryError"
     with machine.run(stuck) as bank:
@@ -446,7 +428,6 @@ def test_node_that_waits_at_an_entry_makes_its_last_snapshot_before_it(machine: 
         assert bank.all() == {"bob": 5, "eve": 0}
 
 
-@pytest.mark.slow
 def test_feed_gets_the_results_of_failed_calls_after_a_clean_restart(machine: Machine) -> None:
     with machine.run() as bank:
         bank.deposit("bob", 1)
@@ -460,7 +441,6 @@ def test_feed_gets_the_results_of_failed_calls_after_a_clean_restart(machine: Ma
         assert bank.all() == {"bob": 6}
 
 
-@pytest.mark.slow
 def test_restarts_keep_few_snapshots_and_make_none_without_commands(machine: Machine) -> None:
     indexes = []
     for cents in (1, 1, 1, 1, 0, 0):
@@ -475,14 +455,12 @@ def test_restarts_keep_few_snapshots_and_make_none_without_commands(machine: Mac
     assert len(list((machine.directory / "snapshots").glob("outcomes-*"))) == 1
 
 
-@pytest.mark.slow
 def test_commands_of_structures_cause_no_snapshot(machine: Machine) -> None:
     with machine.run(STRUCTURES) as bank:
         bank.counter("visits").add()
     assert list((machine.directory / "snapshots").glob("snapshot-*")) == []
 
 
-@pytest.mark.slow
 def test_idle_node_syncs_its_record_and_makes_one_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[str] = []
     monkeypatch.setattr(outcome_record, "sync", synced.append)
@@ -500,7 +478,6 @@ def test_idle_node_syncs_its_record_and_makes_one_snapshot(tmp_path: Path, monke
         assert bank.all() == {"bob": 5}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["large", "busy", "turned off", "shared value"])
 def test_no_snapshot_while_idle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
     looks: list[str] = []
@@ -516,7 +493,6 @@ def test_no_snapshot_while_idle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
         assert bank.node.status().snapshot_index == 0
 
 
-@pytest.mark.slow
 def test_call_is_answered_only_after_its_outcome_is_recorded(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     write, failures = os.pwrite, [OSError("disk full")]
 
@@ -534,7 +510,6 @@ def test_call_is_answered_only_after_its_outcome_is_recorded(machine: Machine, m
         machine.run(FEE)
 
 
-@pytest.mark.slow
 def test_record_is_used_up_to_its_damage(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
     with machine.run_and_crash() as bank:
         bank.deposit("bob", 5)
@@ -552,7 +527,6 @@ def test_record_is_used_up_to_its_damage(machine: Machine, caplog: pytest.LogCap
     assert "outcomes-1 is unreadable from byte" in caplog.text
 
 
-@pytest.mark.slow
 def test_records_of_another_store_and_of_release_0_3_are_ignored(machine: Machine) -> None:
     with machine.run_and_crash() as bank:
         use(bank)
@@ -569,7 +543,6 @@ def test_records_of_another_store_and_of_release_0_3_are_ignored(machine: Machin
     assert not path.with_name("applied-code.json").exists()
 
 
-@pytest.mark.slow
 def test_record_is_cut_with_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outcome_record, "FILE_BYTES", 0)  # a file for each batch
     machine = Machine(tmp_path, config=geraft.Config(compaction_log_bytes=0, trailing_entries=0))
@@ -609,7 +582,6 @@ def run_script(machine: Machine, source: str, calls: str) -> str:
     return (done.stdout or done.stderr).splitlines()[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.interpreter
 @pytest.mark.parametrize(("ending", "last_line"), [("pass", "{'bob': 5}"), ("os.kill(os.getpid(), 9)", "ClassEdited")])
 def test_script_that_never_stops_its_node(machine: Machine, ending: str, last_line: str) -> None:
@@ -617,7 +589,6 @@ def test_script_that_never_stops_its_node(machine: Machine, ending: str, last_li
     assert last_line in run_script(machine, source_with(FEE), "print(bank.all())")
 
 
-@pytest.mark.slow
 def test_remedies_for_a_command_that_lists_a_set(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(function: str, hash_seed: int, ending: str) -> str:
         monkeypatch.setenv("PYTHONHASHSEED", str(hash_seed))
@@ -634,7 +605,6 @@ def test_remedies_for_a_command_that_lists_a_set(machine: Machine, monkeypatch: 
     assert run("sorted", 1, crash) == run("sorted", 2, crash) == "abcdefgh"
 
 
-@pytest.mark.slow
 def test_remedies_for_a_command_that_reads_the_clock(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = CLOSE, "self.balances[account] = __import__('time').time()"
     corrected = CLOSE, "self.balances[account] = self.context.now().timestamp()"

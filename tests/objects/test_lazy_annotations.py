@@ -11,6 +11,8 @@ import pytest
 
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 PYTHON = sys.executable if sys.version_info >= (3, 14) else os.environ.get("NEWER_PYTHON", "")
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -39,7 +41,6 @@ with geraft.open("n1", Shop, id="n1", members={"n1": sys.argv[1]}) as shop:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.interpreter
 @pytest.mark.skipif(not PYTHON, reason="needs Python 3.14 or later, as this interpreter or in NEWER_PYTHON")
 def test_annotations_may_name_what_is_not_defined(tmp_path: Path) -> None:

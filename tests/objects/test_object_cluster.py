@@ -23,6 +23,8 @@ from geraft.errors import CommandFailed, ConfigError, PartlyApplied, ReadFailed,
 from geraft.objects.app import ObjectApp
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 IDS = ("n1", "n2", "n3")
 
@@ -176,7 +178,6 @@ def test_object_is_restored_from_its_snapshot(tmp_path: Path) -> None:
         assert bank.with_options(timeout_seconds=30.0).all() == expected
 
 
-@pytest.mark.slow
 def test_threads_need_no_locks(tmp_path: Path) -> None:
     """No caller sees an incomplete transfer."""
     with geraft.open(tmp_path, Bank, id="n1", members={"n1": free_addresses(1)[0]}) as opened:
@@ -311,7 +312,6 @@ def test_raft_node_runs_a_replicated_object(tmp_path: Path) -> None:
             assert Bank.over(node, timeout_seconds=30.0).deposit("ann", 5) == 5
 
 
-@pytest.mark.slow
 def test_background_call_ends_without_a_cluster(tmp_path: Path) -> None:
     members = dict(zip(IDS, free_addresses(3), strict=True))
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
@@ -353,7 +353,6 @@ with geraft.open(tempfile.mkdtemp(), Slow, id="n1", members={"n1": free_addresse
 """
 
 
-@pytest.mark.slow
 def test_methods_may_switch_greenlets_in_a_patched_process() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PATCHED],

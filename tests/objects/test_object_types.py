@@ -11,6 +11,8 @@ import pytest
 
 import geraft
 
+pytestmark = pytest.mark.extended
+
 pytest.importorskip("mypy")
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -146,7 +148,6 @@ def reported(tmp_path_factory: pytest.TempPathFactory) -> str:
     return done.stdout
 
 
-@pytest.mark.extended
 def test_type_checker_knows_exactly_the_existing_names(reported: str) -> None:
     lines = [line.partition("names.py:")[2] for line in reported.splitlines() if line.startswith("names.py:")]
     assert len([line for line in lines if "Revealed type" in line and line.split('"')[1] != "Any"]) == len(NAMES) - 1
@@ -154,14 +155,12 @@ def test_type_checker_knows_exactly_the_existing_names(reported: str) -> None:
     assert 'has no attribute "RaftNoed"' in error
 
 
-@pytest.mark.extended
 def test_type_checker_knows_the_methods_of_current_geraft(reported: str) -> None:
     revealed, error = [line for line in reported.splitlines() if line.startswith("views.py:")]
     assert revealed.endswith('bool"')
     assert '"Structures" has no attribute "dcit"' in error
 
 
-@pytest.mark.extended
 def test_type_checker_uses_the_signatures_of_the_methods(reported: str) -> None:
     printed: dict[int, str] = {}
     for line in reported.splitlines():

@@ -20,6 +20,8 @@ from geraft.errors import ClassEdited, CommandFailed, Refused
 from geraft.objects.state_machine import user_class
 from geraft.structures import Structures
 
+pytestmark = pytest.mark.slow
+
 Numbers = tuple[int, ...]
 Outcome = int | str | None
 
@@ -137,7 +139,6 @@ def check_history(program: Program, base: Any, attribute: str, runs: list[Any]) 
                     in_snapshot, calls = numbers, []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("examples", [12, pytest.param(500, marks=pytest.mark.long)])
 def test_rule_20_start_has_every_acknowledged_result_or_raises(examples: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(user_class, "SMALL_STATE_SHARE", 1000)  # the model expects a digest after every call

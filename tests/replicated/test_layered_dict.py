@@ -13,6 +13,8 @@ from geraft.replicated.layered_dict import LayeredDict, first_keys
 from geraft.replicated.seeded_dict import SeededDict
 from geraft.structures.base.argument_checks import has_room
 
+pytestmark = pytest.mark.slow
+
 KEYS = [*range(12), True, 2.0, "a", "b", None, (1, "x")]
 
 

@@ -14,6 +14,8 @@ from name_server import OUTAGES, NameServer, State, name_server
 from geraft.testing.cluster import wait_until
 from geraft.transport.protocol import resolver
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def names() -> Iterator[NameServer]:
@@ -21,7 +23,6 @@ def names() -> Iterator[NameServer]:
         yield server
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("outage", OUTAGES)
 @pytest.mark.real_limits(connection_fresh_lookup_seconds=0.01)
 def test_new_process_gets_the_addresses_from_the_directory(

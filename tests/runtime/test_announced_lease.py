@@ -13,8 +13,9 @@ from geraft import MemoryStorage, RaftNode, signals
 from geraft.testing.ports import free_addresses
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("end", [RaftNode.transfer_leadership, RaftNode.stop], ids=lambda end: end.__name__)
 def test_no_other_node_leads_before_the_announced_end_of_the_lease(end: Callable[[RaftNode], None]) -> None:
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))

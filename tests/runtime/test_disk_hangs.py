@@ -22,6 +22,8 @@ from geraft import FileStorage, RaftNode, RaftStorage, SqliteStorage
 from geraft.errors import GeraftError, StorageFailed
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 STALL_SECONDS = 1.5
 HANG_SECONDS = 5.0
 

@@ -17,6 +17,8 @@ from geraft.kv import KeyValueApp, compare_and_set, decode_value, get, put
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 EVERY = 20
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 HERE = Path(__file__).parent
 PATCH = "import geraft.testing.patched\n"  # patches the whole process
@@ -102,7 +102,6 @@ os._exit(0)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("patch", "patch_of_child"), [("", ""), ("", PATCH), (PATCH, "")], ids=["unpatched", "child-patched", "patched"]
 )
@@ -124,7 +123,6 @@ os._exit(0)
 """
 
 
-@pytest.mark.slow
 def test_child_wakes_whatever_its_parents_threads_were_doing_at_the_fork() -> None:
     assert run(PATCH + FORKED_AT_THE_WORST_MOMENT, 100) == "done\n"
 
@@ -141,7 +139,6 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
-@pytest.mark.slow
 def test_patched_program_finds_a_child_that_ends_before_its_fork_returns() -> None:
     assert run(PATCH + CHILD_ENDS_FIRST, 30) == "5\n"
 

@@ -18,6 +18,8 @@ from geraft import MemoryStorage, RaftHost, RaftNode, SqliteStorage
 from geraft.errors import GeraftError, NodeStopped, StorageFailed
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 READY = (200, "SERVING", "SERVING")
 NOT_READY = (503, "NOT_SERVING", "NOT_SERVING")
 UNKNOWN = (404, "NOT_FOUND", "SERVICE_UNKNOWN")
@@ -196,7 +198,6 @@ def test_watch_reports_each_change_of_the_host(host: Host) -> None:
     assert [status_name(answer.status) for answer in watch] == ["NOT_SERVING"]
 
 
-@pytest.mark.slow
 def test_node_that_was_removed_from_its_cluster_does_not_count(host: Host) -> None:
     (address,) = free_addresses(1)
     members = {"n1": host.host.address, "n2": address}

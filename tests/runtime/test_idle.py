@@ -31,6 +31,8 @@ from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 CONFIG = dataclasses.replace(QUICK, trailing_entries=0)
 
 
@@ -332,7 +334,6 @@ def test_opened_object_and_its_node_are_accepted(tmp_path: Path) -> None:
     wait_until_idle(counter)
 
 
-@pytest.mark.slow
 def test_node_of_another_process_is_rejected(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with geraft.open(tmp_path, geraft.to_raft_app(Words()), id="n1", members={"n1": address}):

@@ -14,7 +14,7 @@ from runtime_parts import QUICK, Journal
 from geraft import MemoryStorage, RaftNode
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 HERE = Path(__file__).parent
 PATCH = "import geraft.testing.patched\n"  # patches the whole process
@@ -121,7 +121,6 @@ ThreadPoolExecutor(1).submit(last)  # the interpreter waits for it
 """
 
 
-@pytest.mark.slow
 def test_status_request_at_interpreter_exit_gets_an_answer_and_leaves_no_thread() -> None:
     """A gRPC call without its thread never ends, and freeing its channel waits for it."""
     done = subprocess.run(
@@ -166,7 +165,6 @@ node.start().apply(b"x", 20.0)  # in frames: the node has no gRPC server yet
 """
 
 
-@pytest.mark.slow
 def test_first_grpc_call_at_interpreter_exit_does_not_keep_the_process_alive() -> None:
     """gRPC would create a server without its thread, and freeing that waits without end."""
     done = subprocess.run(
@@ -197,7 +195,6 @@ wait_until("the others follow", lambda: all(peer.match_index for peer in node.st
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])
 def test_leader_whose_process_exits_without_stop_transfers_leadership(patch: str) -> None:
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
@@ -246,7 +243,6 @@ print("end of main", flush=True)
 
 
 @pytest.mark.parametrize("forked", [False, True], ids=["itself", "forked child"])
-@pytest.mark.slow
 def test_patched_process_exits_silently_while_its_hub_starts(forked: bool) -> None:
     """Its thread must be parked: the exit of the interpreter would unwind it on the wrong stack."""
     done = subprocess.run(

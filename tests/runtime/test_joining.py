@@ -25,6 +25,8 @@ from geraft.threads.waiters import sleep
 from geraft.transport.clients.seeds import SeedClient
 from geraft.transport.transport import Transport
 
+pytestmark = pytest.mark.slow
+
 BRISK = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
 
 
@@ -234,7 +236,6 @@ def leader() -> Iterator[RaftNode]:
         yield leader
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_path", [True, False])
 def test_demoted_node_stays_a_ready_learner_after_a_restart_with_a_compacted_log(
     leader: RaftNode, ended_joins: list[ClusterJoin], tmp_path: Path, has_path: bool
@@ -250,7 +251,6 @@ def test_demoted_node_stays_a_ready_learner_after_a_restart_with_a_compacted_log
         wait_until(lambda: not n2._runtime.parts.readiness.not_ready_reason)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_path", [True, False])
 def test_interrupted_join_ends_with_a_vote(leader: RaftNode, tmp_path: Path, has_path: bool) -> None:
     start = Rejoiner(leader, tmp_path if has_path else None)
@@ -264,7 +264,6 @@ def test_interrupted_join_ends_with_a_vote(leader: RaftNode, tmp_path: Path, has
         wait_until(lambda: voters(leader) == {"n1", "n2"})
 
 
-@pytest.mark.slow
 def test_learner_gets_its_vote_once_after_a_start_without_that_setting(
     leader: RaftNode, ended_joins: list[ClusterJoin], tmp_path: Path
 ) -> None:
@@ -284,7 +283,6 @@ def test_learner_gets_its_vote_once_after_a_start_without_that_setting(
         assert voters(leader) == {"n1"}
 
 
-@pytest.mark.slow
 def test_node_that_has_missed_its_promotion_and_demotion_stays_a_learner(
     leader: RaftNode, ended_joins: list[ClusterJoin], tmp_path: Path
 ) -> None:

@@ -44,7 +44,7 @@ from geraft.runtime import node_runtime
 from geraft.runtime.startup import lifecycle
 from geraft.testing.cluster import free_addresses
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 
 def note_vain_waits(node: RaftNode) -> list[float]:
@@ -404,7 +404,6 @@ def test_store_that_fails_during_stop_is_closed() -> None:
     assert isinstance(outcome[0], OutcomeUnknown | NodeStopped)
 
 
-@pytest.mark.slow
 def test_hanging_store_stops_the_node_in_time(caplog: pytest.LogCaptureFixture) -> None:
     storage = TamedStorage()
     node = lone_node(storage=storage, config=type(QUICK)(stop_timeout_seconds=2.0)).start()
@@ -423,7 +422,6 @@ def test_hanging_store_stops_the_node_in_time(caplog: pytest.LogCaptureFixture) 
     wait_until(lambda: not storage.is_open)
 
 
-@pytest.mark.slow
 def test_stop_returns_in_time_although_everything_hangs() -> None:
     app, storage, gate = Journal(), TamedStorage(), Gate()
     app.reads_in_callers = False
@@ -587,7 +585,6 @@ def test_forwarded_call_that_returns_after_the_end_gets_an_answer() -> None:
     node.stop()
 
 
-@pytest.mark.slow
 def test_memory_does_not_grow_while_the_app_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls are removed once their callers have stopped waiting: committed writes, reads, and waits for a leader."""
     from geraft.runtime.loop import call_handler as calls

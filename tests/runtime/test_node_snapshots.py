@@ -44,6 +44,8 @@ from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 
 class Words(SimpleRaftApp):
     """The state is the list of commands; a reply is the index.
@@ -396,7 +398,6 @@ def test_snapshot_damaged_at_run_time_is_reported_and_replaced(members: dict[str
     assert b"".join(leading.repository.open(newest)) == b"nearly! enough!"
 
 
-@pytest.mark.slow
 def test_leader_that_can_neither_read_nor_make_a_snapshot_transfers_leadership(
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,8 @@ from geraft.runtime.reports.report import _reasons, explain
 from geraft.runtime.reports.status import PeerStatus, WaitingCounts
 from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def three() -> Iterator[Servers]:
@@ -122,7 +124,6 @@ def test_status_shows_what_waits_for_the_app_and_for_a_quorum(three: Servers) ->
     writing.join(20)
 
 
-@pytest.mark.slow
 def test_status_explains_a_missing_leader_and_counts_waiting_calls(three: Servers) -> None:
     survivor = three.nodes[0]
     survivor.wait_for_leader(20)

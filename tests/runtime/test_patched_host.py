@@ -9,6 +9,8 @@ from __future__ import annotations
 import pytest
 from runtime_parts import PATCH, run_script
 
+pytestmark = pytest.mark.slow
+
 SITE = (
     PATCH
     + """
@@ -71,7 +73,6 @@ def run_site(story: str) -> None:
     assert done.stdout == "served\n", done.stdout + done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.interpreter
 def test_views_and_the_app_can_log() -> None:
     run_site("""
@@ -81,7 +82,6 @@ def visit(): log.info("a visitor")
 """)
 
 
-@pytest.mark.slow
 def test_views_and_the_app_share_a_lock_that_is_held_over_a_sleep() -> None:
     run_site("""
 VISITS = 5
@@ -93,7 +93,6 @@ def visit(): write(0)
 """)
 
 
-@pytest.mark.slow
 def test_views_and_a_signal_receiver_can_log() -> None:
     run_site("""
 indexes = []
@@ -107,7 +106,6 @@ def check_story(): assert indexes[-1] > VISITORS * VISITS and indexes == sorted(
 """)
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits("slow_receiver_seconds")
 def test_receiver_that_waits_long_does_not_block_others() -> None:
     run_site("""
@@ -125,7 +123,6 @@ def check_story(): assert len(begun) == 1 and indexes[-1] > VISITORS * VISITS an
 """)
 
 
-@pytest.mark.slow
 def test_log_lines_of_geraft_are_written_in_the_users_hub() -> None:
     """Its threads must not take locks of logging, but the records must have the right time and place."""
     run_site("""
@@ -173,7 +170,6 @@ def make(app=None, storage=None, **options):
 """
 
 
-@pytest.mark.slow
 def test_app_is_installed_and_folded_in_the_hub_that_starts_and_stops_the_node() -> None:
     """Start and stop wait for methods of the app, which need the hub of the waiting greenlet; disks do not."""
     run_alone("""
@@ -207,7 +203,6 @@ assert ident() not in {thread for _, thread in at_the_disk}
 """)
 
 
-@pytest.mark.slow
 def test_wait_that_the_app_ends_does_not_count_as_a_deadlock() -> None:
     """Nothing else is left in the hub: without a referenced watcher gevent would raise LoopExit at once."""
     run_alone("""
@@ -230,7 +225,6 @@ else:
 """)
 
 
-@pytest.mark.slow
 def test_users_own_store_works_in_the_users_hub_and_geraft_stores_do_not() -> None:
     run_alone("""
 class Loud(SqliteStorage):
@@ -245,7 +239,6 @@ assert homes == {gevent.get_hub()}
 """)
 
 
-@pytest.mark.slow
 @pytest.mark.interpreter
 @pytest.mark.real_limits(slow_app_seconds=0.2, local_hub_seconds=0.2)
 def test_node_with_a_stalled_hub_reports_it_and_stops_in_time_from_a_signal_handler() -> None:
@@ -278,7 +271,6 @@ assert not node.running
 """)
 
 
-@pytest.mark.slow
 def test_computing_app_takes_turns_with_views_and_is_retried_after_an_interrupt() -> None:
     run_alone("""
 interrupted = []
@@ -301,7 +293,6 @@ with make(app, config=Config(apply_retry_seconds=0.01)) as node:
 """)
 
 
-@pytest.mark.slow
 def test_signal_handler_that_raises_into_the_app_causes_no_double_or_missing_write() -> None:
     """It may be raised after the state has changed: a retry would apply the entry twice, on this node only."""
     run_alone("""
@@ -372,7 +363,6 @@ with geraft.open(directory + "/kept", Kept, id="n1", members={"n1": address}) as
 """)
 
 
-@pytest.mark.slow
 def test_constantly_busy_app_of_a_group_leaves_time_for_views() -> None:
     """More entries arrive than it can apply, for example from other machines: it must not block the hub."""
     run_alone("""
@@ -402,7 +392,6 @@ assert seen > 10 and len(turns) > 10, (seen, len(turns))
 """)
 
 
-@pytest.mark.slow
 def test_service_methods_log_through_the_users_hub() -> None:
     """They run on geraft's hub, with gRPC."""
     run_site("""
@@ -422,7 +411,6 @@ def visit():
 """)
 
 
-@pytest.mark.slow
 def test_start_that_could_not_wait_for_the_app_is_rejected() -> None:
     """Rejected on a native thread without a hub while no user hub is known, and in a hub's own callback."""
     run_alone("""
@@ -450,7 +438,6 @@ assert homes == {gevent.get_hub()}
 """)
 
 
-@pytest.mark.slow
 @pytest.mark.interpreter
 def test_apps_of_many_groups_take_turns_as_greenlets() -> None:
     """Five groups share two greenlets, where an unpatched host has two threads."""
@@ -479,7 +466,6 @@ assert homes == {gevent.get_hub()}
 """)
 
 
-@pytest.mark.slow
 @pytest.mark.interpreter
 def test_last_log_lines_are_written_before_the_interpreter_exits() -> None:
     done = run_script(

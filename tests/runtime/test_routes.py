@@ -20,6 +20,8 @@ from geraft.node import attached_routes
 from geraft.storage.store_lock import holder_of
 from geraft.testing.cluster import Cluster, free_addresses
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 30.0
 MUST_DIFFER = {
     "take_snapshot": "released programs pass the address first to a Client, and the time limit first to a node",
@@ -235,7 +237,6 @@ def test_forked_child_never_uses_the_session_of_its_parent() -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits("member_patience_seconds", "connection")
 def test_other_members_answer_for_a_frozen_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Cluster(tmp_path) as cluster, ExitStack() as stack:

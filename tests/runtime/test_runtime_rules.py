@@ -31,6 +31,8 @@ from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import native_ident
 
+pytestmark = pytest.mark.slow
+
 
 class Servers:
     """Nodes n1, n2, ... of one cluster in this process; not started."""

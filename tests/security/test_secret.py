@@ -19,6 +19,8 @@ from geraft.security.secret import SecretTls, credentials_from, new_secret
 from geraft.security.tls import Tls, _memory_handshake
 from geraft.testing.certificates import Certificates
 
+pytestmark = pytest.mark.slow
+
 OLD, NEW = new_secret(), new_secret()
 
 

@@ -13,6 +13,8 @@ from geraft.replicated.encoding import decode_session_write
 from geraft.replicated.sessions import SessionAnswer, _Session
 from geraft.testing.simulation import Simulation, SimulationFailed
 
+pytestmark = pytest.mark.slow
+
 Write = Callable[[bytes, int], bytes]
 sound_apply = ClusterState.apply
 
@@ -68,7 +70,6 @@ SEEDS = 60
 """Number of seeds to try, as a change of the code may require another one."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTATIONS, ids=lambda name: name.replace(" ", "-"))
 def test_a_broken_table_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, method, broken, likely = MUTATIONS[name]

@@ -10,8 +10,9 @@ from geraft.runtime.applying.app_disk import AppDisk, AppDiskState
 from geraft.storage.base import StoredState
 from geraft.testing.simulation import Simulation, SimulationFailed
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_state_and_log_stay_together_through_crashes() -> None:
     counters: Counter[str] = Counter()
     for seed in range(1, 17):
@@ -26,7 +27,6 @@ def one_of_them_fails() -> None:
             Simulation(seed, seconds=8, own_disks=True).run(replay=False)
 
 
-@pytest.mark.slow
 def test_lost_session_table_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     opened = AppDisk.open
 
@@ -38,7 +38,6 @@ def test_lost_session_table_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
     one_of_them_fails()
 
 
-@pytest.mark.slow
 def test_state_of_another_log_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("geraft.runtime.applying.app_disk._why_log_does_not_continue", lambda reached, held, state: "")
     one_of_them_fails()

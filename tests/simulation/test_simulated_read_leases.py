@@ -9,6 +9,8 @@ import pytest
 from geraft.core import read_leases
 from geraft.testing.simulation import Simulation, SimulationFailed
 
+pytestmark = pytest.mark.slow
+
 SITUATIONS = (
     "local lease read on a leader",
     "local lease read on a follower",
@@ -34,7 +36,6 @@ def test_every_kind_of_holder_answers_reads_under_its_lease() -> None:
     pytest.fail(f"some situations did not occur: {met}")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "holder", "state_checks"), [(1, "leader", False), (5, "follower", False), (3, "follower", True)]
 )
@@ -46,14 +47,12 @@ def test_leases_are_used_with_any_number_of_voters_and_beside_quarantines(
     assert simulation.counters["read through the lease file"] > 0
 
 
-@pytest.mark.slow
 def test_other_seeds_use_only_the_leases_of_the_leader() -> None:
     counters = Simulation(1, seconds=10).run().counters
     assert counters["lease granted"] > 0
     assert counters["read leases switched on"] == 0
 
 
-@pytest.mark.slow
 def test_commit_beside_a_valid_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_leases, "commit_limit", lambda raft, leader, agreed_index: agreed_index)
     with pytest.raises(SimulationFailed, match="allows reads at entry"):

@@ -49,7 +49,7 @@ def simulate(root: Path, *arguments: str, hash_seed: str = "0") -> subprocess.Co
     [
         (1, range(1, 4)),
         (3, range(1, 4)),
-        (5, range(1, 4)),
+        pytest.param(5, range(1, 4), marks=pytest.mark.slow),
     ],
 )
 def test_clusters_pass_and_recover(nodes: int, seeds: range) -> None:
@@ -77,6 +77,7 @@ def test_transfers_of_leaders_that_followers_cannot_call_are_safe(monkeypatch: p
     assert any(transfers)
 
 
+@pytest.mark.slow
 def test_resting_is_another_name_of_quiescent() -> None:
     assert Simulation(1, resting=True).keepalives is not None
     assert Simulation(1).keepalives is None
@@ -92,12 +93,14 @@ def test_first_step_after_a_start_is_checked() -> None:
     assert server.raft.seen == server.raft.compared() != ()
 
 
+@pytest.mark.slow
 def test_a_hub_in_the_thread_makes_no_difference() -> None:
     alone = Simulation(2, nodes=3, seconds=10).run().counters
     gevent.sleep(0)  # makes one; code that asks for it would wait for it to run
     assert Simulation(2, nodes=3, seconds=10).run().counters == alone
 
 
+@pytest.mark.slow
 def test_members_change_and_can_all_be_added_again() -> None:
     met: Counter[str] = Counter()
     for seed, nodes in ((1, 1), (2, 3), (5, 3), (4, 5)):
@@ -263,6 +266,7 @@ def test_items_expire_at_the_same_entry_on_all_nodes(quiescent: bool) -> None:
         assert any(items_of(app.snapshot())["freed"] for app in apps)
 
 
+@pytest.mark.slow
 def test_followers_answer_linearizable_reads_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader returns the index that a read needs. A server that answers earlier is detected."""
     for seed in range(1, 7):

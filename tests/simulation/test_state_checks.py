@@ -12,8 +12,9 @@ from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
 from geraft.testing.simulation import Simulation, SimulationFailed
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_changed_bit_is_detected_and_repaired() -> None:
     counters: Counter[str] = Counter()
     for seed in (2, 5, 7, 12, 17):
@@ -44,7 +45,6 @@ def test_more_seeds_pass() -> None:
         Simulation(seed, seconds=8, state_checks=True, own_disks=seed % 4 == 0).run(replay=False)
 
 
-@pytest.mark.slow
 def test_server_that_ignores_the_majority_hash_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def content(judge: StateHashChecker, table: ClusterState, agreed: StateHash | None) -> bool:
         return False
@@ -54,24 +54,20 @@ def test_server_that_ignores_the_majority_hash_is_detected(monkeypatch: pytest.M
         Simulation(2, seconds=1, state_checks=True).run(replay=False)
 
 
-@pytest.mark.slow
 def test_server_whose_state_was_renewed_early_may_lead() -> None:
     """A leader that has compacted its log sends a snapshot, which ends the quarantine before anyone asks for it."""
     Simulation(721385, state_checks=True).run()
 
 
-@pytest.mark.slow
 def test_process_that_pauses_beyond_the_faults_need_not_report_in_time() -> None:
     """Its delayed events arrive at the end of the pause, after another server was elected."""
     Simulation(721112, nodes=5, state_checks=True).run()
 
 
-@pytest.mark.slow
 def test_restart_ends_the_quarantine_of_a_leader_that_no_voter_can_follow() -> None:
     """The other voter needs a snapshot, which a leader in quarantine does not give. A restart rebuilds its state."""
     Simulation(723904, state_checks=True).run()
 
 
-@pytest.mark.slow
 def test_server_may_take_long_to_catch_up_entry_by_entry() -> None:
     Simulation(723843, clock_jumps=True, state_checks=True).run()

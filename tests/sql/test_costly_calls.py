@@ -23,6 +23,8 @@ from geraft.sql.light_calls import LIGHT_BUDGETS, REFUSED_ANSWER, Budget
 from geraft.sql.statements import Statement, pack_statements
 from geraft.testing.cluster import wait_until
 
+pytestmark = pytest.mark.slow
+
 ENDLESS = NUMBERS.format(10**12) + "INSERT INTO t SELECT max(length(zeroblob(1000000) || i)) FROM r"
 COSTLY = NUMBERS.format(100_000) + "INSERT INTO t SELECT count(*) FROM r"
 
@@ -33,7 +35,6 @@ def nodes(tmp_path: Path) -> Iterator[OpenedNodes]:
         yield nodes
 
 
-@pytest.mark.slow
 def test_endless_call_is_refused_on_all_nodes(nodes: OpenedNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "ATTEMPT_SECONDS", 0.5)
     with pytest.raises(Refused, match="do it in parts"):
@@ -51,7 +52,6 @@ def test_endless_call_is_refused_on_all_nodes(nodes: OpenedNodes, monkeypatch: p
     assert rows_of(nodes) == [["n1", "n2", "n3", 4]] * 3
 
 
-@pytest.mark.slow
 def test_costly_call_has_its_effect_on_all_nodes(nodes: OpenedNodes) -> None:
     for id in IDS:
         assert nodes[id].execute(COSTLY + " RETURNING a").fetchone() == (100_000,)
@@ -63,7 +63,6 @@ def test_costly_call_has_its_effect_on_all_nodes(nodes: OpenedNodes) -> None:
     assert [one.accepted for one in verdicts_in(nodes.directory / "n1")][-6:] == [True] * 6
 
 
-@pytest.mark.slow
 def test_next_leader_decides_if_the_first_one_stops(nodes: OpenedNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "ATTEMPT_SECONDS", 0.5)
     first = nodes.leader()
@@ -118,7 +117,6 @@ nodes.close()
 """
 
 
-@pytest.mark.slow
 def test_call_that_exceeds_the_memory_is_refused_on_all_nodes(tmp_path: Path) -> None:
     """In a process of its own, as the memory limit stays in force."""
     path = os.pathsep.join([str(Path(__file__).parent), *filter(None, sys.path)])

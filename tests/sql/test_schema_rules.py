@@ -13,6 +13,8 @@ from geraft.common.versions import FEATURE_LEVEL
 from geraft.sql.schema_rules import LARGEST_ID_ERROR
 from geraft.sql.statements import Statement, pack_statements
 
+pytestmark = pytest.mark.slow
+
 MAX = 2**63 - 1
 
 

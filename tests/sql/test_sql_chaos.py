@@ -17,6 +17,8 @@ import geraft
 from geraft.sql import Database
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.long
+
 SECONDS = 60.0
 IDS = ("n1", "n2", "n3")
 WRITER = """
@@ -41,7 +43,6 @@ for n in range(1, 1_000_000):
 """
 
 
-@pytest.mark.long
 @pytest.mark.real_limits
 @pytest.mark.parametrize("seed", [1, 2])
 def test_databases_are_equal_after_random_kills(tmp_path: Path, seed: int) -> None:

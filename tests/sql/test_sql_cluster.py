@@ -29,6 +29,8 @@ from geraft.sql.statements import pack_statements
 from geraft.testing.cluster import Cluster, free_addresses, wait_until
 from geraft.testing.disk_apps import assert_survives_crashes, cut_wal
 
+pytestmark = pytest.mark.slow
+
 CONFIG = Config(compaction_log_bytes=20_000, trailing_entries=0)
 """With frequent snapshots, so that the log is truncated."""
 IDS = ("n1", "n2", "n3")
@@ -44,7 +46,6 @@ def opened(directory: Path, id: str, members: dict[str, str]) -> Database:
     return db.with_options(timeout_seconds=60.0, exactly_once=True)
 
 
-@pytest.mark.slow
 def test_three_nodes_replicate_a_database(tmp_path: Path, members: dict[str, str]) -> None:
     with contextlib.ExitStack() as stack:
         one, two = (stack.enter_context(opened(tmp_path, id, members)) for id in ("n1", "n2"))
@@ -99,7 +100,6 @@ def test_three_nodes_replicate_a_database(tmp_path: Path, members: dict[str, str
                 remote.connect()
 
 
-@pytest.mark.slow
 def test_raft_node_runs_a_database_app(tmp_path: Path) -> None:
     """The node continues from its file after a restart."""
     (address,) = free_addresses(1)
@@ -120,7 +120,6 @@ def test_raft_node_runs_a_database_app(tmp_path: Path) -> None:
     assert not (tmp_path / "data.db-wal").exists(), "the database was closed properly"
 
 
-@pytest.mark.slow
 def test_database_survives_a_crash_at_any_point(tmp_path: Path) -> None:
     calls = ["create table t (id integer primary key, at default current_timestamp, chance default (random()))"]
     calls += ["insert into t default values", "insert into t (id) values (1)", "update t set chance = chance / 2"] * 4
@@ -179,7 +178,6 @@ def one_node(tmp_path: Path) -> Iterator[Database]:
         yield db.with_options(timeout_seconds=60.0)
 
 
-@pytest.mark.slow
 def test_database_is_backed_up_restored_and_recovered(one_node: Database, tmp_path: Path) -> None:
     """A database without its log is neither used nor overwritten."""
     one_node.execute("create table t (id integer primary key, a default (random()))")
@@ -213,7 +211,6 @@ def test_database_is_backed_up_restored_and_recovered(one_node: Database, tmp_pa
         geraft.open(place, Database, id="n1", members={"n1": address})
 
 
-@pytest.mark.slow
 def test_serve_runs_a_database(tmp_path: Path) -> None:
     options = ("--app", "geraft.sql:Database")
     with (
@@ -249,7 +246,6 @@ def command_of(tool: str, path: str, query: str) -> list[str]:
     return [sys.executable, "-m", tool, path, *options]
 
 
-@pytest.mark.slow
 def test_tools_read_a_follower_database_during_writes(tmp_path: Path, members: dict[str, str]) -> None:
     tools = [tool for tool in ("sqlite3", "sqlite_utils", "datasette") if shutil.which(tool) or find_spec(tool)]
     pair = {id: members[id] for id in IDS[:2]}

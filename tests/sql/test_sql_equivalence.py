@@ -17,6 +17,8 @@ from geraft.sql.queries import fetch_result
 from geraft.sql.result import Result
 from geraft.sql.statements import Statement, pack_statements
 
+pytestmark = pytest.mark.slow
+
 SCHEMA = [
     "CREATE TABLE a (id INTEGER PRIMARY KEY, n INT UNIQUE, s TEXT DEFAULT 'x' CHECK (s <> 'bad'))",
     "CREATE TABLE b (id INTEGER PRIMARY KEY AUTOINCREMENT, a INT REFERENCES a(id) ON DELETE CASCADE, v)",
@@ -133,7 +135,6 @@ def check(steps: list[Any], level: int = 1) -> int:
 histories = st.lists(st.one_of(call, call, call, call, event), max_size=60)
 
 
-@pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(histories, st.sampled_from([1, 2, 3]))
 def test_random_statements_have_the_results_of_sqlite(steps: list[Any], level: int) -> None:

@@ -17,6 +17,8 @@ from geraft.sql import limits
 from geraft.sql.level_2 import TEXT_FUNCTIONS, LinearTextFunctions, rewrite_schema_names
 from geraft.sql.statements import Statement, pack_statements
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 NUMBERS = "WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r LIMIT {}) "
 
@@ -114,7 +116,6 @@ REFUSED_WRITES = [
 ]
 
 
-@pytest.mark.slow
 def test_limits_refuse_the_same_calls_on_all_nodes(tmp_path: Path) -> None:
     before = ["CREATE TABLE t (a)", "CREATE VIEW by_view AS SELECT * FROM sqlite_master"]
     calls = [NUMBERS.format(100) + sql if " FROM r" in sql else sql for sql, _ in REFUSED_WRITES]
@@ -237,7 +238,6 @@ print(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])  
 """
 
 
-@pytest.mark.slow
 def test_entry_that_exceeds_the_memory_is_logged_and_retried(tmp_path: Path) -> None:
     """In a process of its own, as the memory limit stays in force."""
     path = os.pathsep.join([str(Path(__file__).parent), *filter(None, sys.path)])

@@ -13,6 +13,8 @@ from geraft.sql.functions import DeterministicFunctions
 from geraft.sql.statements import pack_statements
 from geraft.testing.simulation import Simulation, SimulationFailed
 
+pytestmark = pytest.mark.slow
+
 CREATE = [
     "CREATE TABLE IF NOT EXISTS t"
     " (id INTEGER PRIMARY KEY, n INT UNIQUE, at DEFAULT CURRENT_TIMESTAMP, c DEFAULT (random()))",
@@ -40,7 +42,6 @@ def play(*seeds: int) -> Counter[str]:
     return counters
 
 
-@pytest.mark.slow
 def test_simulated_nodes_have_equal_databases() -> None:
     counters = play(8, 9, 10)
     assert counters["snapshot installed"] and counters["restart from a snapshot"]
@@ -53,7 +54,6 @@ def test_simulated_nodes_have_equal_databases_in_many_histories() -> None:
     play(*range(11, 26))
 
 
-@pytest.mark.slow
 def test_simulation_finds_a_node_with_its_own_random_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DeterministicFunctions, "_rng", lambda _: random.Random(time.perf_counter_ns()))
     with pytest.raises(SimulationFailed, match="not deterministic"):

@@ -18,6 +18,8 @@ from storage_crash_writer import KINDS, plan
 from geraft.core.entries import EntryId
 from geraft.storage import MemoryStorage, RaftStorage, StoredState
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 CRASHES = 50
 
@@ -48,7 +50,6 @@ def content_of(storage: RaftStorage) -> Content:
     return state, entries_of(storage.read(state.first_index, UNLIMITED, UNLIMITED))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_killed_store_holds_exactly_the_acknowledged_writes(tmp_path: Path, kind: str) -> None:
     if kind == "rocksdb":

@@ -21,6 +21,8 @@ from geraft.storage import FileStorage, Identity, RaftStorage, RocksdbStorage, S
 from geraft.storage.rocksdb import INITIAL_FORMAT
 from geraft.testing.storage_suite import membership, snapshot_of
 
+pytestmark = pytest.mark.slow
+
 NAMES = {"sqlite": "n1.db", "file": "log", "rocksdb": "rocks"}
 CLASSES: dict[str, Callable[[Path], RaftStorage]] = {
     "sqlite": SqliteStorage,
@@ -41,7 +43,6 @@ def make(kind: str, directory: Path) -> RaftStorage:
 
 
 @pytest.mark.parametrize("store", ["FileStorage(sys.argv[1], segment_bytes=1024)", "SqliteStorage(sys.argv[1])"])
-@pytest.mark.slow
 def test_without_free_descriptors_writes_succeed_and_reads_wait(tmp_path: Path, store: str) -> None:
     children.run(
         f"""
@@ -83,7 +84,6 @@ storage.close()
     )
 
 
-@pytest.mark.slow
 def test_rocksdb_without_descriptors_fails_with_advice_and_loses_nothing(tmp_path: Path) -> None:
     pytest.importorskip("rocksdict")
     children.run(
@@ -275,7 +275,6 @@ storage.close()
 """
 
 
-@pytest.mark.slow
 def test_full_disk_fails_the_write_and_loses_nothing_earlier(tmp_path: Path, kind: str) -> None:
     children.run(FULL, tmp_path / NAMES[kind], kind)
 

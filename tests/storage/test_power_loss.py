@@ -38,6 +38,8 @@ from geraft.testing.power_loss import (
 from geraft.testing.storage_suite import IDENTITY, membership
 from geraft.testing.storage_values import sample_batches
 
+pytestmark = pytest.mark.slow
+
 FRAME_BYTES = 24 + sqlite_store.PAGE_BYTES
 
 
@@ -64,7 +66,6 @@ def fast_path(tmp_path: Path) -> Iterator[Path]:
 # FileStorage --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "count", "segment_bytes"), [(1, 18, 4096), (2, 14, 1024), (3, 18, 200_000)])
 def test_file_store_survives_a_power_failure(fast_path: Path, seed: int, count: int, segment_bytes: int) -> None:
     survived = assert_survives_power_loss(
@@ -81,7 +82,6 @@ def test_file_store_survives_a_power_failure(fast_path: Path, seed: int, count: 
     assert survived.kills > 0
 
 
-@pytest.mark.slow
 def test_file_store_survives_a_second_power_failure_during_open(fast_path: Path) -> None:
     survived = assert_survives_power_loss(
         files_of(1024), fast_path, calls_of(4, 4), random_disks=1, second_losses=1.0, kills=0
@@ -103,7 +103,6 @@ def versions_in(directory: Path) -> list[int]:
     return [int.from_bytes(path.read_bytes()[8:12], "little") for path in sorted(directory.glob("log/*.log"))]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 6])
 def test_migration_of_a_file_store_survives_a_power_failure(
     fast_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -198,7 +197,6 @@ def with_deleting_before_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FileStorage, "_append", append_later)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutation", "count"),
     [
@@ -462,7 +460,6 @@ def test_sqlite_store_survives_a_power_failure(fast_path: Path, monkeypatch: pyt
     assert moves > 1
 
 
-@pytest.mark.slow
 def test_sqlite_store_rewrites_and_syncs_the_wal_of_a_killed_process_at_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

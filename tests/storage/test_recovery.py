@@ -23,6 +23,8 @@ from geraft.storage import FileStorage, MemoryStorage, RocksdbStorage, SqliteSto
 from geraft.storage.base import Identity, RaftStorage
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 OLD = Identity("old", "n1", "s1")
 MEMBERS = Configuration(voters=tuple(Member(f"n{number}", f"127.0.0.1:{number}", f"s{number}") for number in (1, 2, 3)))
 

@@ -32,6 +32,8 @@ from geraft.storage import sqlite as sqlite_store
 from geraft.testing.cluster import wait_until
 from geraft.testing.storage_suite import membership
 
+pytestmark = pytest.mark.slow
+
 
 def written(path: Path, last_index: int = 20) -> SqliteStorage:
     """Return an open store with entries 1 to last_index."""
@@ -115,7 +117,6 @@ def test_synchronous_is_one_of_three(tmp_path: Path) -> None:
         storage.close()
 
 
-@pytest.mark.slow
 def test_checkpoint_moves_the_wal_into_the_file_and_restarts_it(tmp_path: Path) -> None:
     storage = written(tmp_path / "n1.db", 2)
     for index in range(3, 403):  # 40 MB
@@ -324,7 +325,6 @@ def test_crash_during_creation_leaves_no_store(tmp_path: Path) -> None:
     assert not (tmp_path / "n1.db.new").exists()
 
 
-@pytest.mark.slow
 def test_native_threads_of_a_monkey_patched_process_read_and_write(tmp_path: Path) -> None:
     children.run(
         """
@@ -352,7 +352,6 @@ pool.apply(storage.close)
     ("what_fails", "wal_bytes_max"),
     [("writing", sqlite_store.WAL_BYTES_MAX), ("moving the WAL into the file", 100_000)],
 )
-@pytest.mark.slow
 def test_file_size_limit_fails_the_write_and_loses_nothing_earlier(
     tmp_path: Path, what_fails: str, wal_bytes_max: int
 ) -> None:
@@ -383,7 +382,6 @@ storage.close()
     )
 
 
-@pytest.mark.slow
 def test_full_disk_fails_the_write_and_keeps_the_store(small_disk: Path) -> None:
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(500_000))
@@ -427,7 +425,6 @@ def public_directory() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("mode", [0o555, 0o777])
-@pytest.mark.slow
 def test_unwritable_store_is_rejected_at_open(public_directory: Path, mode: int) -> None:
     written(public_directory / "n1.db").close()
     (public_directory / "n1.db").chmod(0o444)
@@ -469,7 +466,6 @@ def test_write_waits_for_a_sql_tool_and_fails_after_a_time_limit(
     storage.close()
 
 
-@pytest.mark.slow
 def test_write_waits_longer_than_sqlite_and_names_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (sqlite_store, sqlite_file):
         monkeypatch.setattr(module, "BUSY_TIMEOUT_SECONDS", 0.05)

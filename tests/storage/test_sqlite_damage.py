@@ -19,6 +19,8 @@ from geraft.storage import Identity, SqliteStorage, StoredState
 from geraft.storage.sqlite import Synchronous
 from geraft.testing.storage_suite import Entry, commands, entries_of, membership
 
+pytestmark = pytest.mark.slow
+
 PAGE = 4096
 
 Content = tuple[StoredState, list[Entry]]
@@ -69,7 +71,6 @@ def test_undecodable_name_is_reported_as_damage(closed_store: tuple[Path, Conten
 
 
 @pytest.mark.parametrize("seed", range(10))
-@pytest.mark.slow
 def test_flipped_byte_is_rejected_or_has_no_effect(
     closed_store: tuple[Path, Content], tmp_path: Path, seed: int
 ) -> None:
@@ -94,7 +95,6 @@ def test_flipped_byte_is_rejected_or_has_no_effect(
     assert refused > 5
 
 
-@pytest.mark.slow
 def test_flipped_byte_of_the_header_is_rejected_or_has_no_effect(
     closed_store: tuple[Path, Content], tmp_path: Path
 ) -> None:
@@ -109,7 +109,6 @@ def test_flipped_byte_of_the_header_is_rejected_or_has_no_effect(
             assert str(tmp_path / "copy" / "n1.db") in str(error)
 
 
-@pytest.mark.slow
 def test_zeroed_or_misplaced_page_is_rejected_or_has_no_effect(
     closed_store: tuple[Path, Content], tmp_path: Path
 ) -> None:
@@ -205,7 +204,6 @@ def crashed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[
     return directory, contents[:2]
 
 
-@pytest.mark.slow
 def test_wal_is_read_after_a_crash(crashed_store: tuple[Path, list[Content]], tmp_path: Path) -> None:
     directory, (newest, _) = crashed_store
     shutil.copytree(directory, tmp_path / "copy")
@@ -213,7 +211,6 @@ def test_wal_is_read_after_a_crash(crashed_store: tuple[Path, list[Content]], tm
     assert content_of(tmp_path / "copy", "FULL") == newest
 
 
-@pytest.mark.slow
 def test_damaged_wal_is_rejected_unless_a_crash_could_have_torn_it(
     crashed_store: tuple[Path, list[Content]], tmp_path: Path
 ) -> None:

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from broken_package import Mutation, noticed_by
 
+pytestmark = pytest.mark.slow
+
 STATE = "structures/base/state.py"
 CACHES = "structures/collections/caches.py"
 FILLS = "frameworks/fills.py"
@@ -44,7 +46,6 @@ MUTATIONS = (
 )
 
 
-@pytest.mark.slow
 def test_each_broken_rule_of_fills_is_detected(tmp_path: Path) -> None:
     failed = noticed_by(MUTATIONS, "", Path(__file__).resolve().with_name("test_fills.py"), tmp_path)
     assert failed == {mutation.name: set(mutation.tests) for mutation in MUTATIONS}

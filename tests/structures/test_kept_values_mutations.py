@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from broken_package import Mutation, noticed_by
 
+pytestmark = pytest.mark.slow
+
 TESTS = Path(__file__).resolve().with_name("test_kept_values.py")
 KEPT = "frameworks/kept_values.py"
 CACHES = "structures/collections/caches.py"
@@ -135,6 +137,5 @@ MUTATIONS = (
 )
 
 
-@pytest.mark.slow
 def test_each_broken_rule_of_kept_values_is_detected(tmp_path: Path) -> None:
     assert noticed_by(MUTATIONS, "", TESTS, tmp_path) == {one.name: set(one.tests) for one in MUTATIONS}

@@ -22,6 +22,8 @@ from geraft.simple import SimpleRaftApp
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 MODELS = [
     model
     for module in (structure_models, lease_models)
@@ -94,7 +96,6 @@ class Pen(MemoryCluster[Structures]):
         return NONE_RESULT
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
 def test_structures_agree_with_their_models(simulated_cluster: Any, model: type[Model]) -> None:
     pen = Pen(Structures)

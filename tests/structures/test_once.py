@@ -17,8 +17,9 @@ from geraft.structures.coordination.schedules import parse_schedule
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import BEGAN_AT, MemoryCluster
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_each_slot_runs_in_one_process(cluster: Any) -> None:
     cluster.wall_clock = time.time
     slots: list[Slot] = []

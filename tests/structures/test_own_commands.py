@@ -19,6 +19,8 @@ from geraft.structures.base import copies
 from geraft.structures.base.pages import PAGE_BYTES
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 Step = Callable[[Any], Any]
 
 steps: list[Step] = []

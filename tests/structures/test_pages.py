@@ -12,6 +12,8 @@ from geraft.structures import Structures
 from geraft.structures.base.pages import PAGE_BYTES
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 READERS: dict[str, Callable[[Structures], Any]] = {
     "dict": lambda store: store.dict("dict"),
     "set": lambda store: store.set("set"),

@@ -22,6 +22,8 @@ from geraft.structures import Structures
 from geraft.structures.base import snapshots
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def between_steps(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Callable[[], None]]]:

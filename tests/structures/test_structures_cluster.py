@@ -25,6 +25,8 @@ from geraft.watches import listener
 from geraft.watches import notifications as news
 from geraft.watches.topics import current_batch
 
+pytestmark = pytest.mark.slow
+
 IDS = ("n1", "n2", "n3")
 
 

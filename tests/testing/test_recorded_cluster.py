@@ -6,10 +6,14 @@ import random
 import threading
 from pathlib import Path
 
+import pytest
+
 from geraft.errors import GeraftError
 from geraft.testing.cluster import Cluster, wait_until
 from geraft.testing.linearizability import Recorder, assert_linearizable
 from geraft.testing.models import CompareAndSet, Delete, Get, KeyValue, KeyValueInput, Put, call_key_value
+
+pytestmark = pytest.mark.slow
 
 
 def any_input(rng: random.Random, value: bytes) -> KeyValueInput:

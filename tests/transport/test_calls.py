@@ -39,6 +39,8 @@ from geraft.transport.serving.limits import BudgetShare, MemoryBudget
 sys.path.append(str(Path(__file__).parent.parent / "client"))
 from interruptions import Interrupted, interrupted_at
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node() -> Iterator[Peer]:
@@ -196,7 +198,6 @@ def test_calls_share_a_stream_and_are_answered_in_any_order(node: Peer, open_str
         assert [result(each) for each in mine] == [b"to 0", b"to 1", b"to 2"]
 
 
-@pytest.mark.slow
 def test_thousands_of_calls_by_many_threads_travel_in_few_messages(node: Peer, open_stream: OpenStream) -> None:
     with closing(open_stream(node)) as stream:
         failures: list[BaseException] = []
@@ -219,7 +220,6 @@ def test_thousands_of_calls_by_many_threads_travel_in_few_messages(node: Peer, o
         assert len(node.calls) == 5000
 
 
-@pytest.mark.slow
 def test_a_commit_returns_its_index_and_large_messages_travel_alone(node: Peer, open_stream: OpenStream) -> None:
     with closing(open_stream(node)) as stream:
         commit, large = call(b"c", CallKind.COMMIT), call(bytes(12 * 1024 * 1024))

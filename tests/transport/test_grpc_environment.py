@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 SPY = """
@@ -63,18 +65,15 @@ def output_of(program: str, **variables: str) -> str:
 
 
 @pytest.mark.parametrize("use", [CLIENT, NODE, SERVER_OF_THE_HOST], ids=["client", "node", "server of the host's"])
-@pytest.mark.slow
 def test_grpcs_fork_support_is_disabled_before_grpc_loads(use: str) -> None:
     """If gRPC reads the setting too late, its fork handlers abort some children of the process."""
     assert output_of(SPY + use) == "0\n"
 
 
-@pytest.mark.slow
 def test_environment_variables_of_the_application_are_kept() -> None:
     assert output_of(SPY + CLIENT, GRPC_ENABLE_FORK_SUPPORT="1") == "1\n"
 
 
-@pytest.mark.slow
 @pytest.mark.interpreter
 def test_a_child_forked_while_grpc_loads_can_load_it() -> None:
     """Importing gRPC takes a good part of a second, in the thread that needs it first."""
@@ -98,7 +97,6 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
     assert output_of(program) == "it can"
 
 
-@pytest.mark.slow
 def test_no_import_changes_the_environment() -> None:
     """Child processes of the application would inherit the change."""
     program = """
@@ -129,7 +127,6 @@ print(cygrpc.g_gevent_threadpool.hub is gateway.connections.mode.hub.hub)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "use",
     ["acquire_hub()", "gateway.connections.mode.call(gateway.connection('127.0.0.1:1').channel.get)"],

@@ -21,6 +21,8 @@ from geraft.transport.protocol.failures import FAILURE_KEY
 from geraft.transport.protocol.rpcs import accept_stream
 from geraft.transport.serving.grpc_server import server_options
 
+pytestmark = pytest.mark.slow
+
 METHOD = "/geraft.Raft/Carry"
 A, B = Messages("c-a", "a"), Messages("c-b", "b")
 Item = tuple[int, bytes]
@@ -229,14 +231,12 @@ def test_valid_messages_reach_their_groups(process: Process, stream: Stream) -> 
     assert len(stream.got(pb.ITEM_KIND_APPEND_ENTRY_REP)) == len(stream.got(pb.ITEM_KIND_REQUEST_VOTE_REP)) == 1
 
 
-@pytest.mark.slow
 def test_each_item_of_a_batch_is_answered(process: Process, stream: Stream) -> None:
     count = 20_000
     stream.send(message_batch(*[(pb.ITEM_KIND_HEARTBEAT_REQ, A.heartbeat(round=number)) for number in range(count)]))
     wait_until(lambda: len(stream.got(pb.ITEM_KIND_HEARTBEAT_REP)) == count)
 
 
-@pytest.mark.slow
 def test_a_process_that_does_not_read_replies_is_disconnected(
     process: Process, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

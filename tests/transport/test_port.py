@@ -45,6 +45,8 @@ from geraft.transport.serving.server import RaftServer
 from geraft.transport.serving.unix_socket import connect_unix
 from geraft.transport.transport import Transport
 
+pytestmark = pytest.mark.slow
+
 MESSAGES = Messages(CLUSTER)
 BAD = {
     (kind, name): frame(item_kind, message)
@@ -254,7 +256,6 @@ def test_unidentified_connections_block_no_other(monkeypatch: pytest.MonkeyPatch
         assert all(each.ended() for each in silent[:7])
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits(connection_first_bytes_seconds=0.5)
 def test_only_unidentified_connections_expire(node: Peer) -> None:
     with ExitStack() as stack:
@@ -573,7 +574,6 @@ def test_wildcard_addresses_include_both_families() -> None:
             each.close()
 
 
-@pytest.mark.slow
 def test_a_member_that_does_not_read_replies_is_disconnected(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_inbound, "REPLIES_WAITING_MAX", 20)
     with Stranger(node) as deaf:
@@ -717,7 +717,6 @@ class Halted:
             sock.close()
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits("member_hello_seconds")
 def test_a_process_stopped_while_connecting_is_noticed() -> None:
     with closing(Halted()) as halted, Peer("n1") as n1:

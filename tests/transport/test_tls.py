@@ -44,6 +44,8 @@ from geraft.transport.serving import port, tls_terminator
 from geraft.transport.serving.authorization import RPC_ROLES
 from geraft.transport.serving.health import HEALTH_SERVICE, REFLECTION_SERVICE
 
+pytestmark = pytest.mark.slow
+
 MESSAGES = Messages(CLUSTER)
 
 
@@ -113,7 +115,6 @@ def test_rule_16_a_member_cannot_send_as_another_member(
     assert node.delivered == []
 
 
-@pytest.mark.slow
 def test_two_processes_with_one_member_id_are_logged(
     certificates: Certificates, node: Peer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -289,7 +290,6 @@ def test_the_role_read_does_not_allow_writes(certificates: Certificates, node: P
         assert client.apply(b"w") == b"echo w"
 
 
-@pytest.mark.slow
 def test_no_message_of_a_client_with_the_role_read_changes_anything(certificates: Certificates, node: Peer) -> None:
     rng = random.Random(1)
     good = [
@@ -383,7 +383,6 @@ def test_older_tls_versions_are_rejected(certificates: Certificates, node: Peer)
         greeting(node.address, context)
 
 
-@pytest.mark.slow
 def test_rpcs_without_a_certificate_are_rejected(certificates: Certificates, node: Peer, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("made-up")
     (tmp_path / "ca.crt").write_bytes(certificates.authority.pem)
@@ -430,7 +429,6 @@ def test_a_rejected_grpc_connection_gets_the_reason_after_its_first_call(node: P
         assert b"takes TLS only" in sock.recv(65536)
 
 
-@pytest.mark.slow
 def test_a_rejected_grpc_connection_stays_open_until_the_time_limit(
     node: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -468,7 +466,6 @@ def test_the_client_authority_cannot_issue_member_certificates(certificates: Cer
             client.status(node.address)
 
 
-@pytest.mark.slow
 def test_the_client_authority_cannot_issue_member_certificates_below_a_common_root(tmp_path: Path) -> None:
     company = authority_below(None)
     members, clients = authority_below(company), authority_below(company)
@@ -586,7 +583,6 @@ def test_only_local_health_checks_are_served_without_tls(node: Peer, monkeypatch
     assert answer.startswith(b"HTTP/1.1 403") and answer.endswith(b"\r\n\r\n")
 
 
-@pytest.mark.slow
 def test_connections_without_tls_are_rejected_with_the_reason(node: Peer) -> None:
     with Client(node.address, 20.0) as client, pytest.raises(AccessDenied, match=r"takes TLS only: .* pass tls="):
         client.status(node.address)

@@ -24,6 +24,8 @@ from geraft_django import middleware, store
 from geraft.errors import NoLeader, OutcomeUnknown, Refused
 from geraft.frameworks import failure_reports
 
+pytestmark = pytest.mark.slow
+
 
 def order(request: Any) -> None:
     cache.set("key", "value")

@@ -18,6 +18,8 @@ import geraft
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 README = Path(__file__).resolve().parent.parent / "README.md"
 COMMAND = "celery -A mysite beat -S geraft"
 FOLDERS = """
@@ -25,7 +27,6 @@ app.conf.broker_transport_options = {"data_folder_in": "sent", "data_folder_out"
 """
 
 
-@pytest.mark.slow  # starts processes
 def test_another_beat_goes_on_when_the_active_one_is_killed(tmp_path: Path) -> None:
     page = README.read_text()
     (site,) = re.findall(r"```python\n(import geraft\nimport geraft_jobs.celery\n.*?)```", page, re.DOTALL)

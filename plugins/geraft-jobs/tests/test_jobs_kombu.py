@@ -31,6 +31,8 @@ from geraft.security.secret import new_secret
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster() -> WatchedCluster:
@@ -179,7 +181,6 @@ def test_a_cluster_that_can_not_be_reached_is_a_connection_error(
         connection.connect()
 
 
-@pytest.mark.slow
 def test_url_of_a_directory_needs_no_id_and_uses_the_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GERAFT_MEMBERS", raising=False)
     monkeypatch.setenv("GERAFT_SECRET", new_secret())

@@ -21,6 +21,8 @@ from job_processes import Processes
 
 from geraft.testing.cluster import wait_until
 
+pytestmark = pytest.mark.slow
+
 OUTAGE_SECONDS = float(os.environ.get("OUTAGE_SECONDS", "9"))
 LIMIT_SECONDS = 8
 """The time limit of one task, which ends within the outage."""
@@ -147,7 +149,6 @@ def test_outage_does_not_change_how_tasks_end(processes: Processes, app: Celery,
     assert sum(app.backend.store.queue("kombu queue ending").sizes()) == 1, "a task without a result is not lost"
 
 
-@pytest.mark.slow  # starts processes
 def test_task_runs_again_if_its_process_dies_with_unfinished_writes(processes: Processes, app: Celery) -> None:
     processes.start_nodes("n1", "n2")
     start_worker(processes, "celery", "prefork", 1)

@@ -36,6 +36,8 @@ from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 QUEUE = "kombu queue celery"
 
 

@@ -19,6 +19,8 @@ import geraft
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
+pytestmark = pytest.mark.slow
+
 SITE = """
 import os, sys
 from gevent import monkey
@@ -71,7 +73,6 @@ class Browser:
         return events
 
 
-@pytest.mark.slow
 def test_event_emitted_in_one_server_reaches_the_clients_of_both(tmp_path: Path) -> None:
     node, *addresses = free_addresses(3)
     with geraft.open(tmp_path / "n1", Structures, members={"n1": node}) as store, Processes(tmp_path) as processes:

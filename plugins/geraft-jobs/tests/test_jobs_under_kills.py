@@ -17,6 +17,8 @@ from job_processes import NODE, Processes
 
 from geraft.testing.cluster import wait_until
 
+pytestmark = pytest.mark.long
+
 TASKS = int(os.environ.get("TASKS", "2000"))
 PARTS = 10
 CHORDS = TASKS // 100
@@ -84,7 +86,6 @@ def noted(folder: Path) -> dict[str, list[list[str]]]:
     return found
 
 
-@pytest.mark.long
 def test_no_task_is_lost_and_no_chord_comes_twice(tmp_path: Path) -> None:
     (tmp_path / "site_under_kills.py").write_text(SITE)
     rng = random.Random(7)
