@@ -37,7 +37,7 @@ page: $(VENV)/runtime ## Three temporary nodes and their web page, until Ctrl-C
 	@$(BIN)/python -c "import geraft_web" 2>/dev/null || PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e plugins/geraft-web
 	$(BIN)/geraft web --try --open
 
-test: $(VENV)/dev ## Lint, types, and the most important tests: three to five minutes on two cores
+test: $(VENV)/dev ## Lint, types, and the most important tests: two to four minutes on two cores
 	@$(MAKE) --no-print-directory --jobs 2 lint types tests
 
 # Without bytecode, each of the five processes would compile all modules at the first run.

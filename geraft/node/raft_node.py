@@ -284,8 +284,8 @@ class RaftNode(NodeMethods):
 
         A result above 0.0 needs an exclusive lease: a period during which the followers vote for no other node. The
         leader requests the exclusive lease when this method is called, or when a receiver is connected to the signal
-        leader_confirmed or leader_lost. The followers grant it a few heartbeats later, and keep renewing it until 10 s
-        after its last use.
+        leader_confirmed or leader_lost. The followers grant it a few heartbeats later. The leader keeps renewing it
+        while such a receiver is connected or, once this method has been called, whenever this node leads.
 
         Once this method has returned a period, no other node becomes leader before that period ends. This holds even if
         the node loses or gives up leadership meanwhile, so that later calls return 0.0. A transfer of leadership
