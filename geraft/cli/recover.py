@@ -71,8 +71,8 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool, accep
     )
     if not accepted:
         raise Failed(
-            "nothing was changed. To recover, permanently shut down all other nodes of this cluster,"
-            f" then repeat the command with {ACCEPT}"
+            "this was only a check, so nothing was changed. To recover, permanently shut down all other nodes of this"
+            f" cluster, then repeat the command with {ACCEPT}"
         )
     after = recover_store(storage, voters=voters, accept_damage=True)  # the pages have just been read
     click.echo(f"It now is the beginning of cluster {after.identity.cluster_id}:")

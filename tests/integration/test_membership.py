@@ -214,7 +214,7 @@ def test_cluster_without_quorum_is_recovered_from_one_store(tmp_path: Path, stor
             cluster.kill(node)
         looked = geraft("recover", *data)
         assert "INCLUDING ACKNOWLEDGED WRITES" in looked
-        assert "nothing was changed" in looked
+        assert "this was only a check, so nothing was changed" in looked
         done = geraft("recover", *data, "--yes-i-accept-that-acknowledged-writes-may-be-lost")
         assert "Next steps" in done, done
         assert (" ".join(kind) in done) is (storage != "sqlite"), "how to start it again"
