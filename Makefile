@@ -76,9 +76,12 @@ test-pythons: ## Process exit, forks, servers and threads on the other supported
 		$(VENV)-$$version/bin/python -m pytest -q -m "$(or $(MARKS),interpreter and not long)" $(SIDE_BY_SIDE) || exit 1; \
 	done
 
-test-lowest: $(VENV)-lowest/suite ## The tests of `make test`, Flask, SQLAlchemy and S3, with the lowest allowed versions of the requirements
+test-lowest: $(VENV)-lowest/suite ## `make test` and the longer tests that depend on the requirements, with their lowest allowed versions
 	$(VENV)-lowest/bin/python tools/lowest_versions.py --check
 	$(VENV)-lowest/bin/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE)
+	$(VENV)-lowest/bin/python -m pytest -q -m "slow and not (extended or long)" $(SIDE_BY_SIDE) \
+		$(addprefix tests/,client runtime security sql storage transport db/test_db_*.py compat/test_stores.py) \
+		tests/integration/test_cluster_*.py plugins/geraft-django plugins/geraft-jobs
 	$(VENV)-lowest/bin/python -m pytest -q -m "(slow or extended) and not long" $(SIDE_BY_SIDE) \
 		plugins/geraft-flask tests/db/test_dialect*.py tests/db/test_table_races.py tests/backups/test_buckets.py
 
