@@ -9,7 +9,8 @@ process runs.
 from __future__ import annotations
 
 import os
-from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
@@ -72,12 +73,13 @@ class UrlNode(NamedTuple):
         start on that directory.
         """
         directory = self.directory and os.path.realpath(self.directory)
-        found = _node_of_site(directory)
-        if found is None and not directory:
-            _load_flask_plugin()
-            found = _node_of_site(directory)
-        if found is not None:
-            return found
+        if not directory and find_spec("geraft_flask"):
+            # The plugin registers its finder, for a site that names geraft only in its settings. An entry point can't
+            # replace this upward import: pip removes entry points during an upgrade, and a vendored plugin has none.
+            import_module("geraft_flask")
+        for find in NODE_FINDERS:
+            if (found := find(directory)) is not None:
+                return found
         if not directory:
             raise ConfigError(
                 "the URL geraft:// names no directory, and this process has no Flask site whose node could be used:"
@@ -180,25 +182,6 @@ class _AnyApp(SimpleRaftApp):
 
     def restore(self, snapshot: bytes | None) -> None:
         raise NotImplementedError
-
-
-def _node_of_site(directory: str) -> SiteNode | None:
-    for find in NODE_FINDERS:
-        if (found := find(directory)) is not None:
-            return found
-    return None
-
-
-@cache
-def _load_flask_plugin() -> None:
-    """Let the installed Flask plugin register its finder, for a site that names geraft only in its settings.
-
-    This uses the entry point of the command `flask geraft`, because geraft-flask 0.6.0 declares no other.
-    """
-    from importlib.metadata import entry_points  # slow to import
-
-    for point in entry_points(group="flask.commands", name="geraft"):
-        point.load()
 
 
 def _node_of(store: Any) -> OpenedNode:

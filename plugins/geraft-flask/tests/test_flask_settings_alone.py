@@ -109,3 +109,18 @@ def test_factory_needs_no_import_and_no_context_but_a_site(tmp_path: Path) -> No
     variables = {**os.environ, "GERAFT_DIRECTORY": "of-the-variable", "GERAFT_LISTEN": free_addresses(1)[0]}
     assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=variables, text=True) == "1\n"
     assert os.listdir(tmp_path) == ["of-the-settings"]
+
+
+def test_url_finds_the_site_while_an_upgrade_has_removed_the_entry_points(tmp_path: Path) -> None:
+    code = f"""if True:
+        import importlib.metadata, flask, sqlalchemy
+
+        app = flask.Flask("shop")
+        app.config.update(GERAFT_DIRECTORY="n1", GERAFT_LISTEN="{free_addresses(1)[0]}")
+        engine = sqlalchemy.create_engine("geraft://")
+        importlib.metadata.entry_points = lambda **selection: []
+        with app.app_context(), engine.connect() as connection:
+            print(connection.exec_driver_sql("SELECT 7").scalar())
+    """
+    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.stdout == "7\n", done.stderr
