@@ -204,7 +204,7 @@ def test_process_without_plugins_does_not_search_for_any(installed: None, monkey
 
 def listed_verbs() -> dict[str, str]:
     """Return the verbs of plugins in `geraft --help`, with their summaries."""
-    result = CliRunner().invoke(main, ["--help"])
+    result = CliRunner(charset="latin-1").invoke(main, ["--help"])
     assert result.exit_code == 0, result.output
     return dict(re.findall(r"^  (\w+)  +(.*)$", result.output.partition("Commands of plugins")[2], re.MULTILINE))
 
@@ -215,6 +215,9 @@ def listed_verbs() -> dict[str, str]:
         (b'def ring():\n """Ring the\n bell, e.g. twice. Then wait."""', "Ring the bell, e.g. twice."),
         (b'def ring():\n """\n Ring the bell\n\n Example"""', "Ring the bell"),
         (b'pattern = "\\d"\ndef ring(): "Ring the bell."', "Ring the bell."),
+        (rb'def ring(): "\b\nRing the bell."', "Ring the bell."),
+        (rb'def ring(): "\fFor developers."', "Alarms for clusters"),
+        ('def ring(): "Ring \u2192 wait."'.encode(), "Ring ? wait."),
         (b"def ring(): pass", "Alarms for clusters"),
         (b"from elsewhere import ring", "Alarms for clusters"),
         (b"def ring(:", "Alarms for clusters"),

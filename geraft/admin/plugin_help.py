@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import re
+import sys
 import warnings
 from contextlib import suppress
 from importlib.machinery import PathFinder
@@ -24,8 +25,14 @@ def verb_summaries() -> dict[str, str]:
     summaries: dict[str, str] = {}
     for point in _wanted_points(VERBS):
         if point.name not in summaries:  # of several verbs with one name, the first one runs
-            summaries[point.name] = _summary(point) or f"Provided by {_package(point)}."
+            summaries[point.name] = _encodable(_summary(point)) or f"Provided by {_package(point)}."
     return summaries
+
+
+def _encodable(text: str) -> str:
+    """Replace the characters that the standard output can't encode."""
+    encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
+    return text.encode(encoding, "replace").decode(encoding)
 
 
 def _summary(point: EntryPoint) -> str:
@@ -34,8 +41,9 @@ def _summary(point: EntryPoint) -> str:
     Runs no code of the plugin. Returns "" if the plugin has neither text.
     """
     with suppress(Exception):  # the error of a broken plugin is reported when its verb is called
-        if docstring := _docstring(point.module, point.attr).strip():
-            return re.split(r"(?<=\.)\s+(?=[A-Z])|\n\s*\n|\f", docstring)[0]
+        # click hides the text after \f, and takes \b as a mark for its layout.
+        if docstring := _docstring(point.module, point.attr).partition("\f")[0].replace("\b", "").strip():
+            return " ".join(re.split(r"(?<=\.)\s+(?=[A-Z])|\n\s*\n", docstring)[0].split())
     descriptions = point.dist.metadata.get_all("Summary") if point.dist is not None else None
     return str(descriptions[0]) if descriptions else ""
 
@@ -46,7 +54,7 @@ def _docstring(module: str, function: str) -> str:
         statements = ast.parse(_source(module)).body
     for statement in reversed(statements):
         if isinstance(statement, ast.FunctionDef) and statement.name == function:
-            return ast.get_docstring(statement) or ""
+            return ast.get_docstring(statement, clean=False) or ""
     return ""
 
 
