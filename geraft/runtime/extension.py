@@ -146,13 +146,14 @@ class NodeExtension:
         """The entries up to the end of this batch are applied, and their callers are not answered yet.
 
         Objects record the outcomes here, so that a later replay is checked against what the callers received.
+        They also raise an error if the entries belong to another class.
         """
 
     def on_idle(self) -> bool:
         """The applier has nothing to do, or has been busy for a while. Do postponed work, and return whether there is
         more of it. After an exception, the node calls the hook again until it succeeds.
 
-        Databases write postponed commits and clean their page stores here, where no caller waits for it.
+        Databases write postponed commits and clean their page stores here, between the batches.
         """
         return False
 
@@ -271,7 +272,7 @@ class NodeExtension:
     def file_bytes(self) -> int:
         """Return the size of the state in the app's own files.
 
-        Databases need it, because their state can be much larger than their newest snapshot.
+        Databases need it, because their state can be much larger or smaller than their newest snapshot.
         """
         return 0
 
