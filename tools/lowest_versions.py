@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 DEVELOPMENT_EXTRAS = {"test", "suite", "dev", "docs", "peers", "release"}
-INTEGRATIONS = ("sqlalchemy>", "flask-sqlalchemy>", "flask-caching>")
+INTEGRATIONS = ("sqlalchemy>", "flask-sqlalchemy>", "flask-caching>", "limits>")
 """Beginnings of the lines of the extra `suite` that also count. geraft serves these packages without requiring them."""
 HINTS = ("boto3<1.41.6",)
 """The lowest s3fs accepts no newer boto3. Without this constraint, pip would download and reject each newer release."""
