@@ -233,7 +233,7 @@ def test_second_read_of_a_request_sees_the_commit(late: LateFollower) -> None:
 
 
 def test_sqlalchemy_sees_the_commit(late: LateFollower) -> None:
-    engine = sa.create_engine("geraft://", connect_args={"store": late.store})
+    engine = sa.create_engine("geraft://", connect_args={"store": late.store}, future=True)
     late.stack.callback(engine.dispose)
     with engine.connect() as connection:
         assert connection.scalar(sa.text(SELECT)) == OLD
