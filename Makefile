@@ -19,7 +19,7 @@ SUBMAKE := $(MAKE) --no-print-directory --silent
 # Five processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
 # file, because they may share a cluster. tests/file_order.py orders the files.
 PROCESSES := 5
-SIDE_BY_SIDE := -n $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 2
+SIDE_BY_SIDE = -n $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 2
 FIRST_TIER := not (slow or extended or long)
 
 .DEFAULT_GOAL := help
@@ -37,14 +37,16 @@ page: $(VENV)/runtime ## Three temporary nodes and their web page, until Ctrl-C
 	@$(BIN)/python -c "import geraft_web" 2>/dev/null || PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e plugins/geraft-web
 	$(BIN)/geraft web --try --open
 
-test: $(VENV)/dev ## Lint, types, and the most important tests: two to four minutes on two cores
+test: $(VENV)/dev ## Lint, types, and the most important tests: two to three minutes on two cores
 	@$(MAKE) --no-print-directory --jobs 2 lint types tests
 
-# Without bytecode, each of the five processes would compile all modules at the first run.
+# Without bytecode, each of the processes would compile all modules at the first run.
 tests test-fast test-guards test-rest: $(VENV)/dev
 	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" --collect-only >/dev/null || true
 	$(BIN)/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE) $(ARGS)
 
+# The tests of the first tier seldom wait, so further processes would only repeat the imports.
+tests test-fast: PROCESSES = $(if $(MARKS),5,3)
 test-guards: MARKS = slow and not (extended or long)
 test-rest: MARKS = (slow or extended) and not long
 test-rest: chromium

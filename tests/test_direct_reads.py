@@ -29,7 +29,7 @@ from geraft.transport.clients import direct_reads, direct_reads_server
 from geraft.transport.clients.direct_reads import REQUEST, DirectReads
 from geraft.transport.protocol.frames import HEAD, PREFACE, frame
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 DIRECT, STREAM = b"geraft direct reads", b"geraft reader"
 """The threads that run process_read."""
@@ -345,7 +345,6 @@ if not child:
 """
 
 
-@pytest.mark.slow
 def test_patched_node_reads_in_its_user_hub_and_forked_child_has_its_own_connection(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PATCHED, str(tmp_path), free_addresses(1)[0]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=3 * LIMIT_SECONDS)

@@ -15,6 +15,8 @@ from geraft.admin.local_cluster import LocalCluster
 from geraft.client import Client
 from geraft.kv import put
 
+pytestmark = pytest.mark.slow
+
 Kv = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
@@ -43,7 +45,6 @@ def test_kv_put_get_and_delete(kv: Kv) -> None:
         assert_one_line(gone.stderr)
 
 
-@pytest.mark.slow
 def test_kv_put_reads_stdin_and_non_ascii_values(geraft: Command, cluster: LocalCluster) -> None:
     kv = kv_by(geraft, cluster)  # a process of its own has real stdin and stdout
     kv("put", "letter", "-", stdin="two\nlines\n")
@@ -52,7 +53,6 @@ def test_kv_put_reads_stdin_and_non_ascii_values(geraft: Command, cluster: Local
     assert kv("get", "größe").stdout == "1 µm"
 
 
-@pytest.mark.slow
 def test_kv_get_escapes_control_characters_on_a_terminal(geraft: Command, cluster: LocalCluster) -> None:
     """Line breaks and tabs are printed as they are."""
     kv = kv_by(geraft, cluster)
@@ -71,7 +71,6 @@ def test_kv_get_escapes_control_characters_on_a_terminal(geraft: Command, cluste
     assert shown == "one\ttwo\r\n\\x1b[2Jthree\\u202e\\r\r\n"
 
 
-@pytest.mark.slow
 def test_kv_compare_and_set(kv: Kv) -> None:
     assert kv("cas", "lock", "me").stdout == "set\n"
     second = kv("cas", "lock", "you")
@@ -82,7 +81,6 @@ def test_kv_compare_and_set(kv: Kv) -> None:
     assert kv("get", "lock").stdout == "you"
 
 
-@pytest.mark.slow
 def test_kv_list_prints_keys_in_order(kv: Kv) -> None:
     for name in ("b", "a", "c"):
         kv("put", f"list/{name}", name.upper())
@@ -92,7 +90,6 @@ def test_kv_list_prints_keys_in_order(kv: Kv) -> None:
     assert kv("list", "nothing/").stdout == ""
 
 
-@pytest.mark.slow
 def test_kv_list_prints_one_line_per_key(kv: Kv, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     kv("put", "odd/a\x1b[31m\nred", "1\t2\n")
     with Client(cluster.addresses, 20) as client:

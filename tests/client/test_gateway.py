@@ -21,6 +21,8 @@ from geraft.transport.protocol.frames import FrameConnection
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.serving import port
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,7 +177,6 @@ def test_unresponsive_seeds_delay_no_call(cluster: StubCluster, place: object) -
         assert client.read(b"r") == b"echo r"
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits(client_connect_seconds=0.5, client_hello_seconds=0.5, client_probe_seconds=0.5)
 @pytest.mark.parametrize("place", [mute, black_hole])
 def test_unresponsive_leader_delays_only_the_first_call(
@@ -194,7 +195,6 @@ def test_unresponsive_leader_delays_only_the_first_call(
             assert client.apply(b"again") == b"echo again"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "probe_seconds", [pytest.param(0.1, id="several rounds"), pytest.param(ENDLESS_SECONDS, id="one round")]
 )
@@ -240,7 +240,6 @@ def test_reads_from_any_rotate_among_the_members(cluster: StubCluster) -> None:
         Client(cluster.seeds, read_from="followers")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick_polls")
 def test_reads_from_any_skip_unresponsive_members_until_they_are_back(cluster: StubCluster) -> None:
     for peer in cluster.peers.values():

@@ -18,6 +18,8 @@ from geraft.runtime.loop import call_handler
 from geraft.threads.native import monotonic
 from geraft.transport.clients import call_client
 
+pytestmark = pytest.mark.slow
+
 ATTEMPT_SECONDS = 0.05
 LIMIT_SECONDS = 60.0
 

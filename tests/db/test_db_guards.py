@@ -34,7 +34,10 @@ Connect = Callable[..., Connection]
 WRITE = "BEGIN; UPDATE t SET v = 1"
 WRITE_MANY_PAGES = "PRAGMA cache_size = 1; BEGIN; UPDATE t SET v = 1; INSERT INTO t VALUES (2, randomblob(1e5))"
 
-pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")  # errors of the VFS
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning"),
+]  # errors of the VFS
 
 
 @pytest.fixture(autouse=True)

@@ -16,6 +16,8 @@ import geraft.db
 from geraft.db import Connection, Locked, state
 from geraft.db.repeated_reads import RepeatingConnection
 
+pytestmark = pytest.mark.slow
+
 Connect = Callable[..., Connection]
 COUNTERS = "changes(), total_changes(), last_insert_rowid()"
 READ_AND_WRITE = "SELECT 1; DELETE FROM t WHERE 0; UPDATE t SET v = {}"

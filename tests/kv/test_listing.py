@@ -12,6 +12,8 @@ from geraft.kv.key_index import KeyIndex
 from geraft.kv.listing import KEYS_FIRST, PAGE_BYTES, PAGE_KEYS, read_page
 from geraft.pb import kv_pb2 as pb
 
+pytestmark = pytest.mark.slow
+
 
 class Store:
     """A store in this process that keeps the sizes of its answers."""

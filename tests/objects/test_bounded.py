@@ -21,6 +21,8 @@ from geraft.objects.state_machine.dispatcher import ANSWERS_BYTES_MAX
 from geraft.objects.values import Malformed, pack
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 MODULUS = sys.hash_info.modulus
 EQUAL = [number * MODULUS for number in range(1, 500)]
 """Integers with the hash 0."""

@@ -14,6 +14,8 @@ from geraft.errors import CommandFailed
 from geraft.objects.carried_variables import split_rows
 from geraft.objects.snapshots import load
 
+pytestmark = pytest.mark.slow
+
 ORDERS = closing("self.orders.append(account)"), showing("self.orders")
 CLASS_ORDERS = in_class("orders = []"), *ORDERS
 

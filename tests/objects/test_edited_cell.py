@@ -15,6 +15,8 @@ import geraft
 from geraft.objects.class_outline import edited_names, outline_of
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.slow
+
 CELL = """
 import abc, dataclasses, decimal, enum, functools, threading
 import geraft

@@ -21,6 +21,8 @@ from geraft.testing.fork_server import run_script
 from geraft.testing.memory import MemoryCluster
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("way", ["opened node", "attached node", "raft node", "client"])
 def test_stop_sends_the_pending_calls(tmp_path: Path, way: str) -> None:

@@ -35,7 +35,7 @@ from geraft.objects.values import (
     unpack,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:Generating overly large repr")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Generating overly large repr")]
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -119,7 +119,6 @@ def types_in(value: Any) -> Any:
 
 
 @given(anything)
-@pytest.mark.slow
 def test_values_are_restored_unchanged(value: Any) -> None:
     packed = pack(value)
     again = unpack(packed)
@@ -137,7 +136,6 @@ def test_datetime_keeps_its_utc_offset_without_the_zone_name() -> None:
     assert unpack(pack(datetime(2026, 7, 1, tzinfo=UTC))).tzinfo is UTC
 
 
-@pytest.mark.slow
 @given(st.lists(st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), st.text(), st.binary())))
 def test_pack_plain_gives_the_same_bytes_as_pack(plain: list[Any]) -> None:
     assert pack_plain(plain) == pack(plain)
@@ -281,12 +279,10 @@ def reads_or_refuses(packed: bytes) -> None:
 @example(b"\xc7\x03\x06nan")
 @example(b"\xc7\x04\x061_00")
 @settings(max_examples=500)
-@pytest.mark.slow
 def test_random_bytes_are_decoded_or_refused(packed: bytes) -> None:
     reads_or_refuses(packed)
 
 
-@pytest.mark.slow
 @given(anything, st.data())
 @settings(max_examples=500)
 def test_mutated_bytes_are_decoded_or_refused(value: Any, data: st.DataObject) -> None:

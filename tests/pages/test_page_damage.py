@@ -40,6 +40,8 @@ from geraft.pages.files.open_files import PagesDamaged
 from geraft.pages.snapshots.references import HEADER_AT
 from geraft.simple import FileRepository
 
+pytestmark = pytest.mark.slow
+
 SNAPSHOT_INDEX = 2
 CHANGED = b"c" + page("a")[1:]
 PAGES = {1: page("a"), 2: page("b"), 300: page("a")}
@@ -324,7 +326,6 @@ def apply_with_retries(fault: Any, *, refers: bool, writes_behind: bool) -> list
         return [*results, node.hash(full=False), node.hash(full=True)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("refers", "writes_behind"), [(True, True), pytest.param(False, False, marks=pytest.mark.long)]
 )

@@ -21,6 +21,8 @@ from geraft.pages.snapshots.references import open_stored_snapshot
 from geraft.simple import FileRepository, to_raft_app
 from geraft.structures import Structures
 
+pytestmark = pytest.mark.slow
+
 
 def random_pages(numbers: Iterable[int], seed: int = 1) -> dict[int, bytes]:
     random = Random(seed)

@@ -30,6 +30,8 @@ from geraft.testing.disk_apps import assert_survives_crashes
 from geraft.testing.ports import free_addresses
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 
+pytestmark = pytest.mark.slow
+
 
 class Journal(DiskRaftApp):
     """Stores its commands in one file, which each commit replaces. applied: commands that this object got."""

@@ -25,6 +25,8 @@ from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 DAY_SECONDS = 86_400
 DAY_US = DAY_SECONDS * 1_000_000
 LAST = EntryTime(1, 1000 * DAY_US)
@@ -129,7 +131,6 @@ def test_node_runs_if_its_anchor_cannot_be_written(tmp_path: Path) -> None:
     assert counted_days(tmp_path, run_once(tmp_path), monotonic() + 2 * DAY_SECONDS) == 0
 
 
-@pytest.mark.slow
 def test_rule_15_one_of_several_voters_writes_no_anchor(tmp_path: Path) -> None:
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     with ExitStack() as stack:

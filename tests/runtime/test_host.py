@@ -27,6 +27,8 @@ from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 IDS = ["n1", "n2", "n3"]
 
 
@@ -102,7 +104,6 @@ def hosts() -> Iterator[Hosts]:
     made.stop()
 
 
-@pytest.mark.slow
 def test_each_group_is_its_own_cluster(hosts: Hosts) -> None:
     hosts.add("a", "b")
     hosts.node("a", "n1").apply(b"one", timeout_seconds=20)
@@ -114,7 +115,6 @@ def test_each_group_is_its_own_cluster(hosts: Hosts) -> None:
     assert {hosts.node(group, id).address for group in "ab" for id in IDS} == set(hosts.members.values())
 
 
-@pytest.mark.slow
 def test_idle_group_quiesces_until_it_gets_a_call(hosts: Hosts) -> None:
     hosts.add("a", "b")
     hosts.quiesce("a", "b")
@@ -136,7 +136,6 @@ def is_quiescent_and_hears(node: RaftNode) -> bool:
     return status.is_quiescent and "is quiescent" in status.explanation and heard
 
 
-@pytest.mark.slow
 def test_quiescent_group_sends_no_messages(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     from geraft.transport.members.multiplexer import ProcessStream
 
@@ -159,7 +158,6 @@ def test_quiescent_group_sends_no_messages(hosts: Hosts, monkeypatch: pytest.Mon
     assert steps == {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}, "the core gets no event"
 
 
-@pytest.mark.slow
 def test_quiescent_group_elects_a_leader_after_the_end_of_its_leaders_process(hosts: Hosts) -> None:
     hosts.add("a")
     hosts.quiesce("a")
@@ -174,7 +172,6 @@ def test_quiescent_group_elects_a_leader_after_the_end_of_its_leaders_process(ho
     hosts.hosts[leader.id].stop(1.0)  # its leader would wait in vain for a transfer
 
 
-@pytest.mark.slow
 def test_stopping_leader_of_a_quiescent_group_transfers_leadership(hosts: Hosts) -> None:
     hosts.add("a", "b")
     hosts.quiesce("a", "b")
@@ -206,7 +203,6 @@ def test_host_that_does_not_stop_in_time_releases_its_port(monkeypatch: pytest.M
     wait_until(refused)
 
 
-@pytest.mark.slow
 @pytest.mark.real_limits("member_patience_seconds")  # the connections of the failed node stay open
 def test_failing_leader_of_a_quiescent_group_notifies_its_followers(hosts: Hosts) -> None:
     """Its process lives and sends keep-alives, but they do not stand for this node any more."""
@@ -220,7 +216,6 @@ def test_failing_leader_of_a_quiescent_group_notifies_its_followers(hosts: Hosts
         assert session.apply(b"x")
 
 
-@pytest.mark.slow
 def test_two_of_three_nodes_quiesce_without_the_third_and_accept_its_return(hosts: Hosts) -> None:
     hosts.add("a")
     leader = hosts.leader("a")
@@ -238,7 +233,6 @@ def test_two_of_three_nodes_quiesce_without_the_third_and_accept_its_return(host
     hosts.quiesce("a")
 
 
-@pytest.mark.slow
 def test_reads_of_every_consistency_work_after_quiescence(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads, "LEASES_WANTED_SECONDS", 1.0)  # how long a leader stays awake after a lease read
     hosts.add("a")
@@ -273,7 +267,6 @@ def test_many_callers_use_many_groups_through_every_host(hosts: Hosts) -> None:
         assert hosts.apps[group, "n1"].commands == hosts.apps[group, "n2"].commands == hosts.apps[group, "n3"].commands
 
 
-@pytest.mark.slow
 def test_client_names_its_group(hosts: Hosts) -> None:
     hosts.add("a", "b")
     with Client(hosts.members.values(), group="b") as client:
@@ -318,7 +311,6 @@ def test_group_of_one_node_quiesces() -> None:
         assert node.apply(b"y", timeout_seconds=20)
 
 
-@pytest.mark.slow
 def test_group_without_quiescence_stays_awake() -> None:
     made = Hosts(quiesce_after_seconds=0)
     try:
@@ -330,7 +322,6 @@ def test_group_without_quiescence_stays_awake() -> None:
         made.stop()
 
 
-@pytest.mark.slow
 def test_hanging_app_of_one_group_does_not_stop_other_groups(hosts: Hosts) -> None:
     hosts.add("a", "b")
     go_on = threading.Event()
@@ -356,7 +347,6 @@ def fault(*_: Any) -> None:
     raise RuntimeError("as if there were a mistake in geraft")
 
 
-@pytest.mark.slow
 def test_node_whose_ticks_fail_ends_and_other_nodes_keep_theirs(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts.add("a", "b")
     leader = hosts.leader("a")
@@ -370,7 +360,6 @@ def test_node_whose_ticks_fail_ends_and_other_nodes_keep_theirs(hosts: Hosts, mo
     hosts.quiesce("b")  # takes some time
 
 
-@pytest.mark.slow
 def test_message_that_a_node_cannot_handle_does_not_end_the_stream_of_others(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -399,7 +388,6 @@ def refusals_of(node: RaftNode, peer: str) -> str:
     return next(each.refusal for each in node.status().peers if each.id == peer)
 
 
-@pytest.mark.slow
 def test_unreachable_process_does_not_affect_keepalives_to_others(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -421,7 +409,6 @@ class SlowDisk(MemoryStorage):
         super().write(ballot, batches)
 
 
-@pytest.mark.slow
 def test_groups_that_write_constantly_do_not_starve_another_group() -> None:
     """As many groups as there are threads for log stores."""
     (address,) = free_addresses(1)
@@ -524,7 +511,6 @@ def test_peer_in_a_process_without_groups_is_reported() -> None:
             node.apply(b"x", wait_for_leader=False)
 
 
-@pytest.mark.slow
 def test_times_too_short_for_keepalives_keep_a_group_awake() -> None:
     """A node that suspects its leader after few keep-alives can't quiesce: every late one would wake it."""
     members = dict(zip(IDS, free_addresses(3), strict=True))
@@ -543,7 +529,6 @@ def test_times_too_short_for_keepalives_keep_a_group_awake() -> None:
             host.stop()
 
 
-@pytest.mark.slow
 def test_returned_forwarded_calls_wake_a_quiescent_node(hosts: Hosts) -> None:
     """They were forwarded before the node was quiescent, and the former leader did not accept them."""
     hosts.add("a")
@@ -584,7 +569,6 @@ def test_host_runs_on_a_grpc_server_of_the_user() -> None:
         server.stop(0.5).wait(60)
 
 
-@pytest.mark.slow
 def test_app_without_work_during_long_quiescence_does_not_count_as_stuck(hosts: Hosts) -> None:
     hosts.add("a")
     hosts.quiesce("a")
@@ -604,7 +588,6 @@ def test_app_without_work_during_long_quiescence_does_not_count_as_stuck(hosts: 
     assert silent[0] < 500
 
 
-@pytest.mark.slow
 def test_log_time_runs_in_a_group_with_shorter_times_than_the_ticks_of_its_host() -> None:
     (address,) = free_addresses(1)
     hasty = Config(heartbeat_interval_seconds=0.005, election_timeout_seconds=0.02, acceptable_pause_seconds=0.001)

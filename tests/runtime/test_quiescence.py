@@ -49,7 +49,7 @@ from geraft.runtime.loop.quiescence import (
 )
 from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
-pytestmark = pytest.mark.real_limits  # the tests run on virtual time
+pytestmark = [pytest.mark.slow, pytest.mark.real_limits]  # the tests run on virtual time
 
 
 def offers(node: Node) -> list[Offered]:

@@ -47,7 +47,7 @@ def simulate(root: Path, *arguments: str, hash_seed: str = "0") -> subprocess.Co
 @pytest.mark.parametrize(
     ("nodes", "seeds"),
     [
-        (1, range(1, 4)),
+        pytest.param(1, range(1, 4), marks=pytest.mark.slow),
         (3, range(1, 4)),
         pytest.param(5, range(1, 4), marks=pytest.mark.slow),
     ],

@@ -31,6 +31,8 @@ from geraft.sql.statements import (
 from geraft.testing.determinism import assert_deterministic
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=[1, 2, 3], ids=["level1", "level2", "level3"])
 def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ReplicaPair]:
@@ -192,7 +194,6 @@ def test_growing_wal_is_logged(
     assert len([one for one in caplog.messages if "has grown to 1 MB" in one]) == 1
 
 
-@pytest.mark.slow
 def test_database_app_is_deterministic() -> None:
     calls = [
         "CREATE TABLE t (id INTEGER PRIMARY KEY, at DEFAULT CURRENT_TIMESTAMP, chance DEFAULT (random()), a UNIQUE)",
@@ -246,7 +247,6 @@ def test_undecodable_text_leaves_no_locked_table(nodes: ReplicaPair) -> None:
         gc.enable()
 
 
-@pytest.mark.slow
 def test_answers_are_limited_in_rows_and_time(nodes: ReplicaPair, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes.write("CREATE TABLE t (a)")
     numbers = "WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r LIMIT 100001)"
@@ -310,7 +310,6 @@ def test_removed_damaged_file_is_created_again(tmp_path: Path) -> None:
             Replica(tmp_path, log)
 
 
-@pytest.mark.slow
 def test_wal_space_is_reused(tmp_path: Path) -> None:
     log = [pack_statements([Statement("CREATE TABLE t (id INTEGER PRIMARY KEY, a)")])]
     log += [pack_statements([Statement("REPLACE INTO t VALUES (1, zeroblob(1000000))")])] * 40

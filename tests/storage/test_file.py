@@ -27,6 +27,8 @@ from geraft.storage import FileStorage, Identity
 from geraft.storage import segment as segment_format
 from geraft.testing.storage_suite import membership, snapshot_of
 
+pytestmark = pytest.mark.slow
+
 
 def written(path: Path, last_index: int = 20, segment_bytes: int = 1024) -> FileStorage:
     """Return an open store with entries 1 to last_index, in several segments if they are many."""
@@ -355,7 +357,6 @@ def test_torn_write_is_dropped_and_logged(tmp_path: Path, caplog: pytest.LogCapt
 
 
 @pytest.mark.parametrize("segment_bytes", [100_000, 16_000_000])
-@pytest.mark.slow
 def test_file_size_limit_fails_the_write_and_loses_nothing_earlier(tmp_path: Path, segment_bytes: int) -> None:
     children.run(
         children.FILL
@@ -382,7 +383,6 @@ storage.close()
 
 
 @pytest.mark.parametrize("segment_bytes", [20_000, 16_000_000])
-@pytest.mark.slow
 def test_full_disk_fails_the_write_and_keeps_the_store(small_disk: Path, segment_bytes: int) -> None:
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(500_000))

@@ -19,6 +19,8 @@ from geraft.storage import Ballot, Configuration, EntryBatch, EntryKind, Identit
 from geraft.testing.storage_suite import StorageSuite
 from geraft.testing.storage_values import stored_fields
 
+pytestmark = pytest.mark.slow
+
 FieldPath = tuple[tuple[type, str], ...]
 """Class and name of each field on the way from a value to one of its parts."""
 

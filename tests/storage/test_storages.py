@@ -88,12 +88,14 @@ class TestFileStorage(Suite):
         return FileStorage(directory / "log")
 
 
+@pytest.mark.slow
 class TestFileStorageOfShortSegments(Suite):
     def make_storage(self, directory: Path) -> RaftStorage:
         return FileStorage(directory / "log", segment_bytes=1024)
 
 
 @pytest.mark.skipif(find_spec("rocksdict") is None, reason="the extra rocksdb is not installed")
+@pytest.mark.slow
 class TestRocksdbStorage(Suite):
     def make_storage(self, directory: Path) -> RaftStorage:
         return RocksdbStorage(directory / "log")

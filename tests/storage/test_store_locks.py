@@ -19,7 +19,7 @@ from geraft.storage.base import RaftStorage
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import lock_store
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 STORES = {"log": FileStorage, "n1.db": SqliteStorage}
 """Programs that hold the lock, by the way in which they do."""
@@ -89,7 +89,6 @@ def test_lock_ends_with_its_process(path: Path, make: Make) -> None:
     storage.close()
 
 
-@pytest.mark.slow
 def test_children_of_the_holder_do_not_keep_the_lock(path: Path, make: Make) -> None:
     with children.start(HOLD + START_AND_FORK, path) as holder:
         assert holder.stdout is not None

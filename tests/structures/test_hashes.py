@@ -15,6 +15,8 @@ from geraft.replicated.background_work import BackgroundWork
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 
 def hash_of_copy(cluster: MemoryCluster[Structures]) -> bytes:
     """Return the hash of a node that starts from a snapshot."""

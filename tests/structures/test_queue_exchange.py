@@ -31,6 +31,8 @@ from geraft.testing.memory import MemoryCluster
 from geraft.threads.log_queue import flush_logs
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.slow
+
 SHORT_LEASE_SECONDS = 0.2
 
 

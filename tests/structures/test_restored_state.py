@@ -20,6 +20,8 @@ from geraft.objects.bounded import EQUAL_HASHES_MAX
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 EAST = timezone(timedelta(hours=2))
 
 

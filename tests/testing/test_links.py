@@ -11,6 +11,8 @@ import pytest
 
 from geraft.testing.links import Links
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_SECONDS = 60.0
 SILENCE_SECONDS = 0.2
 """Time without a byte that counts as silence. On loopback a byte takes far less than a millisecond."""

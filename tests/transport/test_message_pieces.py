@@ -30,6 +30,8 @@ from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.serving import port
 from geraft.transport.serving.limits import UNTAKEN_SECONDS, MemoryBudget
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 LARGE_BYTES = 4 * MIB
 
@@ -232,7 +234,6 @@ def test_small_calls_overtake_large_commands_and_answers(monkeypatch: pytest.Mon
         assert len(result(large)) == LARGE_BYTES + len(b"echo ")
 
 
-@pytest.mark.slow
 def test_a_slowly_arriving_large_command_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_server_frames, "ARRIVING_SECONDS", 60.0)
     with Peer("n1") as node, over_a_narrow_way(node) as (stream, way):
@@ -263,7 +264,6 @@ def test_a_large_read_longer_than_an_attempt_is_sent_once(monkeypatch: pytest.Mo
         assert sum(call.kind is CallKind.READ for call in node.calls) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("of_groups", [True, False])
 @pytest.mark.real_limits("connection_ping_seconds", "connection_silence_seconds")
 def test_a_large_entry_arrives_over_grpc_although_pings_are_delayed(

@@ -29,6 +29,8 @@ from geraft.threads.native import start_native_thread
 from geraft.threads.waiters import Waiter, finish
 from geraft.transport.members.snapshots import PIECE_BYTES, pieces_of
 
+pytestmark = pytest.mark.slow
+
 ENTRY = EntryId(3, 1000)
 CONTENT = random.Random(7).randbytes(5_000_001)
 ANSWER = pb.SessionAnswer(number=1, index=2, reply=random.Random(8).randbytes(1_500_001))
@@ -163,7 +165,6 @@ def test_a_snapshot_offer_uses_the_stream_of_appends(holder: Holder, fetcher: Pe
     wait_until("the offer", lambda: arrived[-1] == offer)
 
 
-@pytest.mark.slow
 def test_a_slow_app_limits_how_far_both_sides_read_ahead(holder: Holder, fetcher: Peer) -> None:
     """30 MB, of which the app takes nothing at first: both sides together may read only a few MB."""
     holder.content = CONTENT * 6
