@@ -36,8 +36,8 @@ WRITE_MANY_PAGES = "PRAGMA cache_size = 1; BEGIN; UPDATE t SET v = 1; INSERT INT
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning"),
-]  # errors of the VFS
+    pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning"),  # errors of the VFS
+]
 
 
 @pytest.fixture(autouse=True)
