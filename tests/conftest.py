@@ -30,6 +30,7 @@ from hypothesis import HealthCheck, settings
 from leftover_nodes import LeftoverNodes
 
 from geraft.common import logs, this_process
+from geraft.structures.coordination.lease_renewer import Lease
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import wait_until
 from geraft.threads.stalls import stall_detector
@@ -80,6 +81,16 @@ def freeze_surviving_objects() -> None:
     gc.freeze()
 
 
+def end_leftover_leases() -> None:
+    """Stop renewing the locks and messages that a file has not released.
+
+    Their node has stopped, so a thread would report their loss seconds later, in the captured log of another test.
+    """
+    for referrer in gc.get_referrers(Lease):
+        if type(referrer) is Lease:
+            referrer.gone = True
+
+
 def pytest_collection_finish() -> None:
     freeze_surviving_objects()
     gc.enable()
@@ -87,9 +98,10 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
-    """Freeze what each file leaves behind. A fixture of this file would not cover the tests of plugins."""
+    """Clean up after each file. A fixture of this file would not cover the tests of plugins."""
     result = yield
     if nextitem is not None and nextitem.path != item.path:
+        end_leftover_leases()
         freeze_surviving_objects()
     return result
 

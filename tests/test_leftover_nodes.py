@@ -120,3 +120,14 @@ def test_node_of_a_passing_test_is_still_reported(tmp_path: Path) -> None:
     reported, output = run_pytest(tmp_path, LEAK)
     assert reported == {"FAILED test_fails", "ERROR test_last"}, output
     assert "the nodes of this file have stopped" in output
+
+
+def test_lock_of_an_earlier_file_is_no_longer_renewed(tmp_path: Path) -> None:
+    (tmp_path / "test_earlier.py").write_text(
+        "from geraft.structures.coordination.lease_renewer import Lease\n"
+        "leases = []\n"
+        "def test_takes(): leases.append(Lease('lock', 'import', 60, True, None))\n"
+        "def test_keeps(): assert not leases[0].gone\n"
+    )
+    _, output = run_pytest(tmp_path, "\nfrom test_earlier import leases\ndef test_later(): assert leases[0].gone\n")
+    assert "3 passed" in output, output
