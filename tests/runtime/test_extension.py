@@ -250,6 +250,7 @@ def test_node_calls_the_hooks_in_the_documented_order(tmp_path: Path) -> None:
         app.before[name] = lambda: listening.append(is_listening(members["n1"]))
     with node_of(app, tmp_path, members) as node:
         node.apply(b"second")
+        wait_until(lambda: LOOP_HOOKS.issubset(app.threads))  # the first tick may come after the write
     start = ["before_restore", "restore", "on_start", "before_batch", "process_write", "after_batch", "after_replay"]
     assert app.calls[: len(start)] == start
     writing = ["on_writes", "before_append", "after_append"]
