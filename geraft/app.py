@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Any, NamedTuple, Self
 
+from geraft.common.app_base import AppBase
+
 
 class MakeSnapshot(Enum):
     """Snapshot request that process_write returns with its answer."""
@@ -44,7 +46,7 @@ class ReadOnlyRequest(bytes):
     command."""
 
 
-class RaftApp(ABC):
+class RaftApp(AppBase, ABC):
     """State machine to which every node applies the same log. Has seven required methods, which may all block.
 
     Threads: process_write, install_snapshot, save_snapshot and copy_snapshot run on one thread of the node, one at a
@@ -56,10 +58,14 @@ class RaftApp(ABC):
     Determinism: the same log must give the same state on every node. process_write may depend only on the state, the
     command, the index and the last time given to time_passed: not on clocks, random numbers or the order of a set.
 
+    Name: declare one with `class Stock(RaftApp, name="stock")`, and keep it when you rename the class. Subclasses
+    inherit it. A data directory records the name, and then refuses any app of another name.
+
     An app that wraps another one must pass on all methods and attributes, including those that RaftApp itself defines.
 
     If the snapshot methods raise NotImplementedError, or the snapshot is empty, the node keeps its whole log. The node
-    reports that in its log output, and tries another snapshot each time the Raft log has doubled in size.
+    reports that in its log output, and tries another snapshot each time the Raft log has doubled in size. So store at
+    least one byte also for an empty state.
     """
 
     durable_snapshots: bool = True
@@ -95,8 +101,8 @@ class RaftApp(ABC):
         """Answer a read without changing the state. An exception reaches the caller as ReadFailed."""
 
     @abstractmethod
-    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
-        """Apply the command and return (reply, snapshot request).
+    def process_write(self, request: bytes, entry_index: int) -> bytes | tuple[bytes, MakeSnapshot]:
+        """Apply the command and return the reply, or (reply, snapshot request).
 
         entry_index: the log index of the command. Indexes ascend, with gaps where the log holds entries without a
         command of the app.
@@ -115,7 +121,13 @@ class RaftApp(ABC):
     @abstractmethod
     def install_snapshot(self, snapshot_index: int | None) -> None:
         """Replace the state with that of the snapshot. With None, set the empty state; the whole log is then applied to
-        it."""
+        it.
+
+        While a running node installs a snapshot, it holds reads back. If the method raises, the node repeats the call
+        with the same pauses as for process_write. So the method must work on a state that it has replaced in part.
+        StorageCorrupt and StorageForeign stop the node instead. During the start of a node, any exception ends the
+        start.
+        """
 
     @abstractmethod
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:

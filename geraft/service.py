@@ -26,6 +26,7 @@ from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.node.raft_node import RaftNode
 from geraft.security.tls import Tls, TlsCredentials, checked_tls
+from geraft.simple import SimpleRaftApp
 from geraft.storage.base import RaftStorage
 from geraft.threads.hub import HubThread, acquire_hub
 from geraft.threads.native import fork_generation
@@ -42,7 +43,7 @@ _hub: tuple[int, HubThread] | None = None  # in a patched process: fork generati
 
 def make_raft_service(
     server: grpc.Server,
-    app: RaftApp,
+    app: RaftApp | SimpleRaftApp,
     storage: RaftStorage,
     *,
     id: str,

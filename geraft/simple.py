@@ -13,8 +13,10 @@ from functools import partial
 from typing import NoReturn
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
+from geraft.common.app_base import AppBase
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
+from geraft.replicated.simple_adapter import SimpleAdapter
 from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of
 from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
@@ -47,9 +49,9 @@ __all__ = [
 log = Logger(__name__)
 
 
-class SimpleRaftApp(ABC):
-    """State machine that saves its whole state as one `bytes` value. The rules of RaftApp for threads and determinism
-    apply."""
+class SimpleRaftApp(AppBase, ABC):
+    """State machine that saves its whole state as one `bytes` value. The rules of RaftApp for threads, determinism
+    and the class keyword `name` apply."""
 
     reads_in_callers: bool = True
     """Whether process_read may run directly in the caller's thread, where a timeout can't interrupt it. Set this
@@ -88,7 +90,8 @@ class SimpleRaftApp(ABC):
 
     @abstractmethod
     def restore(self, snapshot: bytes | None) -> None:
-        """Replace the state with that of the snapshot. With None, set the empty state."""
+        """Replace the state with that of the snapshot. With None, set the empty state. For exceptions,
+        see RaftApp.install_snapshot."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         """Remove the data that has expired by the given time, which comes from the log; see RaftApp.time_passed. Does
@@ -111,9 +114,10 @@ class SimpleRaftApp(ABC):
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
         """Make a new snapshot from old_snapshot and the commands after it. Called in the background.
 
-        By default the commands are replayed in a new instance of the class, created without arguments. Each command
-        gets entry index 0, and refused commands are skipped. Override this method if your class needs arguments, or if
-        process_write uses the index.
+        A node calls this method only if you override it. Otherwise the node copies the state with snapshot().
+
+        An override may call this implementation, which replays the commands in a new instance of the class, created
+        without arguments. Each command gets entry index 0, and refused commands are skipped.
         """
         try:
             fresh = type(self)()
@@ -130,6 +134,8 @@ class SimpleRaftApp(ABC):
 
 def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None) -> RaftApp:
     """Return a RaftApp that runs the app and stores its snapshots in the repository.
+
+    RaftNode calls this function by itself, so you need it only to choose the repository, or to wrap the app.
 
     Without a repository, snapshots are stored beside the log of the node:
     - in n1/snapshots for the log n1/log.db;
@@ -157,7 +163,7 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     return (TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
 
 
-class _SimpleAppAdapter(RaftApp, OffersExtras):
+class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def __init__(self, app: SimpleRaftApp, repository: SnapshotRepository | None) -> None:
         self.app = app
         self._given = repository
@@ -166,6 +172,8 @@ class _SimpleAppAdapter(RaftApp, OffersExtras):
         self.reads_in_callers = app.reads_in_callers
         self._process_write = app.process_write  # looked up once, as it is called for every write
         self._copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, until they are stored
+        self._fold_copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, during a fold
+        self._has_state = False  # a wrapper may keep a second adapter only for its folds
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
@@ -208,23 +216,38 @@ class _SimpleAppAdapter(RaftApp, OffersExtras):
         if not isinstance(answer, tuple):
             return answer, MakeSnapshot.NONE
         if answer[1:] == (MakeSnapshot.COPY,):
-            self._copy(entry_index)
+            # This early for the sake of a wrapper without copy_snapshot(), whose node calls open_snapshot() next.
+            self._copies[entry_index] = self._copy()
         return answer
 
-    def _copy(self, index: int) -> None:
-        """Copy the state for the snapshot at this index. Called within process_write().
+    def _copy(self) -> Callable[[], bytes | Iterable[bytes]]:
+        """Copy the state, and return the function that makes its snapshot.
 
-        The copy is made this early for the sake of a wrapping app that has no copy_snapshot(). For such an app, the
-        node calls open_snapshot() next. An error of the copy is not raised here, because the entry is already applied.
-        copy_snapshot() or open_snapshot() raises the error later.
+        An error of the copy is raised by that function, because the node must not take it for an error of an entry.
         """
         try:
-            copy = _begin_snapshot(self.app)
+            return _begin_snapshot(self.app)
         except (SystemExit, KeyboardInterrupt):
             raise  # a newer copy may replace this one, and its error would be lost
         except BaseException as error:
-            copy = partial(_raise, error)
-        self._copies[index] = copy
+            return partial(_raise, error)
+
+    def _copies_instead_of_folding(self) -> bool:
+        return self._has_state and not overrides_fold(self.app)
+
+    def _copy_for_fold(self, snapshot_index: int) -> contextlib.AbstractContextManager[None]:
+        return self._folding_with(self._copy(), snapshot_index)
+
+    @contextlib.contextmanager
+    def _folding_with(self, copy: Callable[[], bytes | Iterable[bytes]], snapshot_index: int) -> Iterator[None]:
+        self._fold_copies[snapshot_index] = copy
+        try:
+            yield
+        finally:
+            del self._fold_copies[snapshot_index]
+
+    def _has_stored(self, snapshot_index: int) -> bool:
+        return snapshot_index in self.repository.indexes()
 
     def _geraft_extension(self, outer: object) -> NodeExtension:
         return extension_of(self.app, outer)
@@ -239,6 +262,7 @@ class _SimpleAppAdapter(RaftApp, OffersExtras):
         return lambda: self.repository.save(snapshot_index, make())
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
+        self._has_state = True
         if snapshot_index is not None:
             self.app.restore(b"".join(self.open_snapshot(snapshot_index)))
             return
@@ -249,6 +273,9 @@ class _SimpleAppAdapter(RaftApp, OffersExtras):
             raise
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        if (copy := self._fold_copies.get(snapshot_index)) is not None:
+            self.repository.save(snapshot_index, _chunks_of(copy()))
+            return
         old = None if old_snapshot_index is None else b"".join(self.open_snapshot(old_snapshot_index))
         self.repository.save(snapshot_index, _chunks_of(self.app.fold(old, requests)))
 
@@ -283,6 +310,11 @@ class TimedAppAdapter(_SimpleAppAdapter):
 
     def feature_level_raised(self, level: int) -> None:
         self.app.feature_level_raised(level)
+
+
+def overrides_fold(app: SimpleRaftApp) -> bool:
+    """Whether the app overrides fold."""
+    return getattr(app.fold, "__func__", None) is not SimpleRaftApp.fold
 
 
 def _is_default_repository(repository: SnapshotRepository, path: str) -> bool:

@@ -37,7 +37,7 @@ class Counter(geraft.SimpleRaftApp):
         self.count = int(snapshot or 0)
 
 
-app = geraft.to_raft_app(Counter())
+app = Counter()
 storage = LmdbStorage(DATA / "log.lmdb")
 config = geraft.Config(trailing_entries=0)  # compacts even this short log
 

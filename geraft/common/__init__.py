@@ -1,5 +1,6 @@
 """Internal. Modules that all other packages may import.
 
+app_base.py           the name that an app declares, and the apps within a wrapper
 lazy.py               names of a package that are imported at their first use
 environment.py        reading values from environment variables and command lines
 forks.py              a forked child closes its parent's sockets, and loads its own copy of gRPC

@@ -21,6 +21,7 @@ from geraft.runtime.startup.lifecycle import Phase
 from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
+from geraft.simple import SimpleRaftApp
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.per_process import ProcessBound
@@ -43,7 +44,7 @@ class _GroupNode(RaftNode):
     """A node that reports its start and an intended stop to its host, whose readiness depends on it."""
 
     def __init__(
-        self, app: RaftApp, storage: RaftStorage, *, shared: SharedRuntime, group: str, **options: Any
+        self, app: RaftApp | SimpleRaftApp, storage: RaftStorage, *, shared: SharedRuntime, group: str, **options: Any
     ) -> None:
         super().__init__(app, storage, shared=shared, group=group, **options)
         self._host_runtime = shared
@@ -232,7 +233,7 @@ class RaftHost(ProcessBound):
     def node(
         self,
         group: str,
-        app: RaftApp,
+        app: RaftApp | SimpleRaftApp,
         storage: RaftStorage,
         *,
         id: str,

@@ -29,6 +29,7 @@ from geraft.node.plugin_pages import Pages
 from geraft.node.wrapper_check import warn_about_wrapper
 from geraft.plugins import load_plugins_once
 from geraft.security.tls import Tls
+from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage.base import RaftStorage
 from geraft.threads.forked_greenlets import call_in_this_process
 from geraft.threads.late_imports import late_import
@@ -55,7 +56,7 @@ class RaftNode(NodeMethods):
         with node:
             node.apply(b"deposit 10")
 
-    app: your state machine.
+    app: your state machine, a RaftApp or a SimpleRaftApp.
     storage: the log store. Each node needs its own.
     id: the name of the node, which never changes.
     listen: the "host:port" to bind. The default is this node's address in the bootstrap list or, later, in the log.
@@ -95,7 +96,7 @@ class RaftNode(NodeMethods):
 
     def __init__(
         self,
-        app: RaftApp,
+        app: RaftApp | SimpleRaftApp,
         storage: RaftStorage,
         *,
         id: str,
@@ -114,8 +115,13 @@ class RaftNode(NodeMethods):
         shared: SharedRuntime | None = None,
         group: str = "",
     ) -> None:
+        if not isinstance(app, RaftApp | SimpleRaftApp):
+            raise ConfigError(
+                f"app must be an instance of a RaftApp or a SimpleRaftApp, not {app!r}. To run a replicated object, use"
+                " geraft.open"
+            )
         if not isinstance(app, RaftApp):
-            raise ConfigError("app must be a RaftApp: convert a SimpleRaftApp by to_raft_app(app)")
+            app = to_raft_app(app)
         if not isinstance(storage, RaftStorage):
             raise ConfigError("storage must be a RaftStorage, for example SqliteStorage(path)")
         if config is not None and not isinstance(config, Config):

@@ -34,7 +34,7 @@ from geraft.errors import ConfigError, Refused, StorageFailed, StorageForeign
 from geraft.objects.calls import describe_call
 from geraft.objects.factory import app_from_factory, open_empty
 from geraft.objects.replicated import ReplicatedObject
-from geraft.simple import MemoryRepository, SimpleRaftApp, to_raft_app
+from geraft.simple import MemoryRepository, SimpleRaftApp, overrides_fold, to_raft_app
 from geraft.testing.fork_server import run_program
 
 AppFactory = Callable[[], RaftApp | SimpleRaftApp | ReplicatedObject]
@@ -396,7 +396,8 @@ class _Replica:
     def write(self, command: bytes, entry: int) -> str:
         """Return the reply, or the exception, as text."""
         try:
-            reply, snapshot_request = self.app.process_write(command, entry)
+            answer = self.app.process_write(command, entry)
+            reply, snapshot_request = answer if isinstance(answer, tuple) else (answer, MakeSnapshot.NONE)
             if not isinstance(reply, bytes):
                 raise TypeError(f"process_write must return bytes, not {type(reply).__name__}")
         except Refused as refused:
@@ -454,15 +455,6 @@ class _Replica:
         self.app.save_snapshot((snapshot[start : start + size] for start in range(0, len(snapshot), size)), entry)
         self.app.install_snapshot(entry)
         self.app.feature_level_raised(FEATURE_LEVEL)
-
-    def cannot_fold(self) -> str:
-        """Return the reason why the app can't fold snapshots; "" if it can."""
-        if self.simple is not None and type(self.simple).fold is SimpleRaftApp.fold:
-            try:
-                type(self.simple)()
-            except TypeError:
-                return f"{type(self.simple).__name__} has no fold() of its own and can't be made without arguments"
-        return ""
 
 
 @contextmanager
@@ -673,11 +665,8 @@ class _Replayer:
     def _can_fold(self) -> bool:
         """Return whether a node would fold snapshots of the app. If the app is unable to, note the reason."""
         replica = self._new()
-        if needs_copied_snapshots(replica.app):
+        if needs_copied_snapshots(replica.app) or (replica.simple is not None and not overrides_fold(replica.simple)):
             return False  # nodes copy the state of such an app instead
-        self.note = replica.cannot_fold()
-        if self.note:
-            return False
         try:
             replica.app.fold_snapshot(None, self.commands[:1], 1)
         except NotImplementedError as error:

@@ -204,7 +204,8 @@ class _Run:
         if overrides_time_passed(app):
             app.time_passed(LogTime(float(index), TIME_ZERO + index), index)
         try:
-            return app.process_write(self._commands[index - 1], index)[0]
+            answer = app.process_write(self._commands[index - 1], index)
+            return answer[0] if isinstance(answer, tuple) else answer
         except Refused as refused:
             return str(refused)
 

@@ -252,7 +252,7 @@ def test_session_write_that_raises_is_retried_and_counts_once(bench: Bench) -> N
 
 
 @pytest.mark.parametrize(
-    "given", [5, "text", None, b"alone", (b"x",), (b"x", None), (5, MakeSnapshot.NONE), (b"x", MakeSnapshot.NONE, 1)]
+    "given", [5, "text", None, (b"x",), (b"x", None), (5, MakeSnapshot.NONE), (b"x", MakeSnapshot.NONE, 1)]
 )
 @pytest.mark.parametrize("session", [False, True])
 def test_command_is_applied_once_whatever_process_write_returns(bench: Bench, given: Any, session: bool) -> None:
@@ -280,8 +280,9 @@ def test_command_is_applied_once_whatever_process_write_returns(bench: Bench, gi
     assert asked == [6] and bench.failures == []
 
 
-def test_any_bytes_like_object_is_a_valid_reply(bench: Bench) -> None:
-    bench.app.process_write = lambda command, index: (bytearray(command), MakeSnapshot.NONE)  # type: ignore
+@pytest.mark.parametrize("given", [b"a", bytearray(b"a"), (bytearray(b"a"), MakeSnapshot.NONE)])
+def test_any_bytes_like_object_is_a_valid_reply(bench: Bench, given: Any) -> None:
+    bench.app.process_write = lambda command, index: given  # type: ignore
     bench.applier.queue.put(work(5, commands(5, b"a"), calls=[mine := call()]))
     assert answer(mine) == b"a" and type(mine.value) is bytes
 

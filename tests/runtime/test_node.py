@@ -49,7 +49,7 @@ def lonely() -> Iterator[RaftNode]:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"app": object()}, "to_raft_app"),
+        ({"app": object()}, "a RaftApp or a SimpleRaftApp"),
         ({"storage": "n1.db"}, "SqliteStorage"),
         ({"id": ""}, "1 to 255 characters"),
         ({"id": "n 1"}, "without spaces"),

@@ -373,7 +373,7 @@ def test_app_without_snapshots_keeps_its_log_and_is_asked_rarely(
     assert sum(record.levelname == "WARNING" for record in caplog.records) == 1
 
 
-def test_requested_snapshot_may_be_empty_even_if_the_log_had_caused_one_before(desk: Desk) -> None:
+def test_caller_learns_of_an_empty_snapshot_even_if_the_log_has_caused_a_later_one(desk: Desk) -> None:
     begun, gate = threading.Event(), threading.Event()
 
     def copy(index: int) -> Callable[[], None]:
@@ -396,9 +396,9 @@ def test_requested_snapshot_may_be_empty_even_if_the_log_had_caused_one_before(d
     gate.set()
     desk.settle()
     desk.settle()  # the second copy is queued once the first one is stored
-    for made in desk.made:
-        desk.record(made.index)
-    assert waiter.result(20, TimeoutError) == 3
+    assert desk.made == []
+    with pytest.raises(SnapshotFailed, match=r"no snapshot of 3 .*its snapshot is empty"):
+        waiter.result(20, TimeoutError)
 
 
 def damaged_desk(desk: Desk) -> None:

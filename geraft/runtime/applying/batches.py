@@ -225,6 +225,8 @@ class BatchApplier:
             if isinstance(reply, bytes | bytearray | memoryview):
                 return bytes(reply), answer[1]
             given = type(reply).__name__
+        elif isinstance(answer, bytes | bytearray | memoryview):
+            return bytes(answer), MakeSnapshot.NONE
         else:
             self.some_failed = True
             given = repr(answer)[:100]

@@ -12,6 +12,7 @@ from geraft.common.logs import Logger
 from geraft.core.compaction import describe_created
 from geraft.core.effects import RecordSnapshot
 from geraft.core.events import SnapshotCreated
+from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, run_and_answer
 
@@ -36,6 +37,7 @@ def make_last_snapshot(parts: NodeComponents) -> None:
             return
         store()
         size_bytes, checksum = catalogue.measure(index)
+        check_not_empty(parts.app, index, size_bytes)
     except Exception as error:
         log.warning("%s stops without a snapshot, so its next start applies the log again: %s", parts.label, error)
         return

@@ -20,6 +20,7 @@ from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDa
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
 from geraft.replicated.cluster_state import ClusterState, commands_for_app
+from geraft.replicated.simple_adapter import SimpleAdapter, adapters_in
 from geraft.runtime.applying.applier import AppliedStateRequest, Applier
 from geraft.runtime.applying.callbacks import SnapshotMaker
 from geraft.runtime.extension import NodeExtension
@@ -27,6 +28,7 @@ from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
@@ -122,12 +124,14 @@ class FoldWork(NamedTuple):
 
     waiting: the callers that asked for the snapshot.
     by_growth: whether the snapshot was triggered only by the size of the log, and not by a request.
+    copies: the results of SimpleAdapter._copy_for_fold. None if no copy was made because the snapshot existed.
     """
 
     snapshot_index: int
     sessions: bytes
     waiting: tuple[Waiter, ...]
     by_growth: bool
+    copies: Sequence[contextlib.AbstractContextManager[None]] | None = ()
 
 
 class DeleteWork(NamedTuple):
@@ -172,6 +176,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     ) -> None:
         super().__init__("geraft snapshots", on_crash, pool)
         self._app = app
+        self._adapters = adapters_in(app)
         self._extension = extension
         self._storage = storage
         self._applier = applier
@@ -379,9 +384,12 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """Make a snapshot from an older snapshot and the commands in the log (a fold). Only one fold runs at a time.
 
         A fold passes neither log times nor feature levels to the app. If the app uses either, its state is copied
-        instead.
+        instead. So is the state of a SimpleRaftApp without a fold() of its own (docs/hazards.md, rule 44).
         """
-        self._ask(None, may_copy=needs_copied_snapshots(self._app))
+        self._ask(None, may_copy=needs_copied_snapshots(self._app) or bool(self._copying_adapters()))
+
+    def _copying_adapters(self) -> list[SimpleAdapter]:
+        return [adapter for adapter in self._adapters if adapter._copies_instead_of_folding()]
 
     def make(self, waiter: Waiter | None = None) -> None:
         """Make a snapshot of the applied state, by a copy if the app supports that. The waiter gets its index."""
@@ -425,10 +433,18 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             if may_copy and self._copy_now(index, sessions, waiting, by_growth):
                 return
             self._note_begun(index)
+            work = FoldWork(index, sessions, waiting, by_growth, self._copy_for_fold(index))
             # A fold reads from the store, which may still be writing the last applied entries.
-            self._log_writer.queue.put(lambda: self.queue.put(FoldWork(index, sessions, waiting, by_growth)))
+            self._log_writer.queue.put(lambda: self.queue.put(work))
 
         self._request_applied_state(take_state)
+
+    def _copy_for_fold(self, index: int) -> list[contextlib.AbstractContextManager[None]] | None:
+        """Return the value of FoldWork.copies. On the applier's thread."""
+        adapters = self._copying_adapters()
+        if adapters and any(self.catalogue.is_recorded_or_pending(index)):
+            return None
+        return [adapter._copy_for_fold(index) for adapter in adapters]
 
     def _request_applied_state(self, take_state: Callable[[int, bytes], None]) -> None:
         """Have take_state called on the applier's thread, between two entries.
@@ -565,14 +581,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def _measure(self, index: int, sessions: bytes, by_growth: bool) -> None:
         """Read the new snapshot back to measure its size and checksum, and report it to the core.
 
-        The snapshot is read in the same way as when it is sent to a follower. An empty snapshot is rejected if it was
-        triggered only by the size of the log. Such an app does not implement snapshots, so compacting the log would
-        lose its state.
+        The snapshot is read in the same way as when it is sent to a follower.
         """
         try:
             size_bytes, checksum = self.catalogue.measure(index)
-            if by_growth and size_bytes == 0:
-                raise NotImplementedError("its snapshot is empty")
+            check_not_empty(self._app, index, size_bytes, by_growth=by_growth)
         except Exception as error:
             self.failed(index, error, by_growth=by_growth)
             self.catalogue.delete(index)
@@ -585,6 +598,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._assign_index(index, work.waiting)
         if self._exists_already(index):
             return
+        if work.copies is None:  # the existing snapshot was discarded or found damaged meanwhile
+            self._answer_waiters(index, discarded=True)
+            return
         old = None
         try:
             if needs_copied_snapshots(self._app):
@@ -593,6 +609,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                     " times nor feature levels: implement copy_snapshot()"
                 )
             with contextlib.ExitStack() as stack:
+                for copy in work.copies:
+                    stack.enter_context(copy)
                 old = self.catalogue.newest_checked(stack)
                 requests = LoggedCommands(self._storage, old, index)
                 self._app.fold_snapshot(old.index if old is not None else None, requests, index)

@@ -15,7 +15,7 @@ from geraft.app import DiskRaftApp, LogTime
 from geraft.core.invariants import InvariantBroken
 from geraft.errors import Refused
 from geraft.objects.factory import app_from_factory, open_empty
-from geraft.simple import SimpleRaftApp
+from geraft.simple import SimpleRaftApp, overrides_fold
 from geraft.testing.determinism import ItemsOf, compare_states, reader_of_states
 
 AppFactory = Callable[[], Any]
@@ -42,7 +42,8 @@ class FromDisk(SimpleRaftApp):
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         self._index = entry_index
-        return self._app.process_write(request, entry_index)[0]
+        answer = self._app.process_write(request, entry_index)
+        return answer[0] if isinstance(answer, tuple) else answer
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         self._app.time_passed(time, entry_index)
@@ -152,12 +153,13 @@ class AppUnderTest:
 
 
 def can_fold(factory: AppFactory) -> bool:
-    """Whether the factory's apps can fold. An app whose constructor needs arguments must implement its own fold."""
+    """Whether the factory's apps can fold. Nodes fold only an app that has a fold() of its own."""
     try:
-        factory().fold(None, [])  # nodes never fold an app that uses log time; a ReplicatedObject raises here
+        app = factory()
+        app.fold(None, [])  # nodes never fold an app that uses log time; a ReplicatedObject raises here
     except Exception:
         return False
-    return True
+    return overrides_fold(app)
 
 
 class Comparison:

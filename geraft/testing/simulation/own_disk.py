@@ -73,7 +73,7 @@ class RegistersOnDisk(DiskRaftApp):
     def process_read(self, request: bytes) -> bytes:
         return self._app.process_read(request)
 
-    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+    def process_write(self, request: bytes, entry_index: int) -> bytes | tuple[bytes, MakeSnapshot]:
         return self._app.process_write(request, entry_index)
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None] | None:

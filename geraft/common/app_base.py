@@ -1,0 +1,69 @@
+"""The base class of RaftApp and SimpleRaftApp, and the search for the apps within a wrapper."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+from geraft.errors import ConfigError
+
+NAME_CHARACTERS_MAX = 255
+
+
+class AppBase:
+    """Takes the class keyword `name`, by which an app declares the name that its data directories record."""
+
+    _geraft_declared_name: ClassVar[str] = ""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        if "name" in options and not _has_mixin_that_takes_name(cls):
+            name = options.pop("name")
+            if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARACTERS_MAX and name.isprintable()):
+                raise ConfigError(
+                    f"the name of {cls.__name__} must be a line of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}"
+                )
+            cls._geraft_declared_name = name
+        super().__init_subclass__(**options)
+
+
+def _has_mixin_that_takes_name(kind: type) -> bool:
+    """Return whether a base class after AppBase has the keyword `name` for a purpose of its own."""
+    from geraft.common.signatures import signature_of  # here, as most programs declare no name
+
+    mixins = kind.__mro__[kind.__mro__.index(AppBase) + 1 :]
+    hooks = [getattr(mixin.__init_subclass__, "__func__", None) for mixin in mixins]
+    return any("name" in signature_of(hook).parameters for hook in hooks if hook is not None)
+
+
+def is_app(value: object) -> bool:
+    """Return whether the value is a RaftApp or a SimpleRaftApp. Unlike isinstance, this evaluates no lazy object."""
+    return issubclass(type(value), AppBase)
+
+
+def apps_in(outer: object) -> list[Any]:
+    """Return the app, and all apps that it holds in its attributes, directly or through other apps."""
+    found = [outer]
+    for app in found:
+        for held in list(getattr(app, "__dict__", {}).values()):
+            if is_app(held) and not any(held is known for known in found):
+                found.append(held)
+    return found
+
+
+def is_included_app(app: object) -> bool:
+    """Return whether the app and all apps within it are geraft's own, such as the key-value store or an ObjectApp."""
+    return all(type(one).__module__.startswith("geraft.") for one in apps_in(app))
+
+
+def declared_name_of(app: object) -> str:
+    """Return the name that the app declares, or else the only name that the apps within it declare; "" if none."""
+    names = [getattr(type(one), "_geraft_declared_name", "") for one in apps_in(app)]
+    distinct = set(filter(None, names))
+    return names[0] or (distinct.pop() if len(distinct) == 1 else "")
+
+
+def class_name_of(app: object) -> str:
+    """Return the name of the app's class. An adapter stands for the app in its attribute `app`."""
+    passed = [app]
+    while is_app(adapted := getattr(passed[-1], "app", None)) and not any(adapted is known for known in passed):
+        passed.append(adapted)
+    return type(passed[-1]).__name__
