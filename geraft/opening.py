@@ -6,12 +6,14 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any, Literal, TypeVar, overload
 
 import geraft.common.same_release
 import geraft.storage
 from geraft.app import AppHandle, RaftApp, handle_class
 from geraft.backups.settings import ContinuousBackup
+from geraft.common.app_base import class_name_of, declared_name_of
 from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.names import check_id, checked_addresses, checked_members, is_loopback, join_address, split_address
@@ -25,7 +27,7 @@ from geraft.node.url_marker import remove_url_marker
 from geraft.node.wrapper_check import warn_about_wrapper
 from geraft.objects.abilities import abilities_of
 from geraft.objects.edit_check import EditCheck
-from geraft.objects.factory import app_from_factory, object_on_node
+from geraft.objects.factory import app_from_factory, object_class_of, object_on_node
 from geraft.objects.registry import by_name, observers, register_again
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.snapshots import advise_name
@@ -34,7 +36,9 @@ from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import LOG_NAMES, RaftStorage, SqliteStorage
+from geraft.storage.app_record import check_declared_name
 from geraft.storage.disk import DiskStorage
+from geraft.storage.node_files import kinds_of_other_logs
 from geraft.threads.late_imports import late_import
 from geraft.threads.native import fork_generation
 from geraft.transport.serving.listening_sockets import bind
@@ -195,6 +199,8 @@ def open(
     if founders and check_id(id) not in founders and role != "attach":
         raise ConfigError(f"members must include this node, {id!r}, not only {sorted(founders)}")
     join = tuple(join) if join is not None and not isinstance(join, str) else join
+    if role != "attach" and apps.kind is None:  # also if another process runs the node, as this one may take it over
+        check_declared_name(storage_in(directory).path, apps.name)
     launcher = None
     if role == "spawn" and not own_launch:  # the modules that a node process imports may make the same call
         places = {
@@ -260,10 +266,12 @@ class _AppSource:
 
     kind: the class of the replicated object, or None for other apps.
     app_class: the class of the replicated object, or else the class of the app.
+    name: the name of an app that is no replicated object, as its directory records it.
     """
 
     kind: type[ReplicatedObject] | None
     app_class: type
+    name = ""
 
     def __init__(self, given: Any) -> None:
         if isinstance(given, ReplicatedObject):
@@ -291,8 +299,9 @@ class _AppSource:
                 raise ConfigError(
                     f"{given!r} must return a ReplicatedObject, SimpleRaftApp or RaftApp, not a {type(made).__name__}"
                 )
-        self.kind = getattr(made, "kind", None)
+        self.kind = object_class_of(made)
         self.app_class = self.kind or type(made)
+        self.name = declared_name_of(made) or class_name_of(made)
         self._unused = made
 
     def check(self, storage: RaftStorage) -> None:
@@ -356,7 +365,7 @@ def storage_in(directory: str | os.PathLike[str]) -> DiskStorage:
             return geraft.storage.RocksdbStorage(path)
     path = os.path.join(directory, LOG_NAMES["sqlite"])
     if not os.path.exists(path):
-        for kind in names(STORES):
+        for kind in (*names(STORES), *kinds_of_other_logs(Path(directory))):
             if os.path.exists(os.path.join(directory, f"log.{kind}")):
                 raise ConfigError(f"{directory} has a log of the store plugin {kind}: run its node with geraft serve")
     return SqliteStorage(path)

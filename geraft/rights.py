@@ -49,7 +49,8 @@ def keys_reader(app: Any) -> KeysOf:
 
     If the app has no method `keys_of`, every request counts as one that may use any key.
     """
-    found: KeysOf = getattr(getattr(app, "app", app), "keys_of", _unknown)
+    adapted = getattr(app, "app", None)
+    found: KeysOf = getattr(adapted if hasattr(adapted, "keys_of") else app, "keys_of", _unknown)
     return found
 
 

@@ -206,8 +206,8 @@ applied = _signal(
 )
 apply_failed = _signal(
     "apply_failed",
-    "process_write raised an exception and will be repeated. index: int; attempt: int, counted from 1; error:"
-    " Exception.",
+    "process_write or install_snapshot raised an exception and will be repeated. index: int; attempt: int, counted"
+    " from 1; error: Exception.",
 )
 apply_stuck = _signal(
     "apply_stuck",

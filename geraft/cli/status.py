@@ -26,7 +26,7 @@ from geraft.admin.picture import databases_of, error_of, leader_of, newest_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
-from geraft.doctor.faults import Fault, NamedBackup, confirm_faults, describe_backup, faults_in
+from geraft.doctor.faults import Fault, NamedBackup, confirm_faults, describe_apps, describe_backup, faults_in
 from geraft.doctor.survival import survival_of
 from geraft.errors import ConfigError
 from geraft.node.opener import backup_id_of
@@ -66,9 +66,10 @@ def status(
     The line below the table states whether the cluster survives the loss of a machine now.
 
     Exits with 1 if no node answers. --check also fails without a leader that has a quorum, and for two clusters, two
-    leaders, a running member without its vote, a listed machine that is no member, different states, a nearly full
-    disk, a disk without room to catch up after an absence, a site with different SECRET_KEYs, and a continuous backup
-    that is not made, fails or is more than a minute behind. It asks twice before it fails.
+    leaders, a running member without its vote, a listed machine that is no member, different states, apps that declare
+    different names, a nearly full disk, a disk without room to catch up after an absence, a site with different
+    SECRET_KEYs, and a continuous backup that is not made, fails or is more than a minute behind. It asks twice before
+    it fails.
 
     \b
     Example
@@ -88,6 +89,8 @@ def status(
         _print_table(nodes)
         if any("error" not in node for node in nodes):
             click.echo(one_line(survival_of(nodes, leader_of(nodes))))
+        if apps := describe_apps(nodes):
+            click.echo(one_line(f"app: {apps}"))
         if how := describe_encryption(nodes):
             click.echo(how)
         if clocks := summarize_clocks(nodes):

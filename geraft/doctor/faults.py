@@ -1,6 +1,6 @@
 """Faults that a cluster hides while it accepts writes: a second cluster, a second leader, a member without its vote, a
 listed machine that is no member, a nearly full disk, a disk without room to catch up, a continuous backup that is
-behind or is not made, a site with different secret keys.
+behind or is not made, a site with different secret keys, members whose apps declare different names.
 
 `geraft status --check`, `geraft doctor` and the web page report them. A member that is down is no such fault.
 """
@@ -106,7 +106,7 @@ def faults_in(
             advice = "see the log of the leader. If you have ended this backup, run geraft feed drop geraft-backup"
             faults.append(Fault("cluster", "its continuous backup is behind", describe_backup(leader), advice))
         faults += _missing_backups(leader, members, backup)
-    return [*faults, *_different_keys(members)]
+    return [*faults, *_different_keys(members), *_different_apps(members)]
 
 
 def _missing_backups(
@@ -140,6 +140,24 @@ def _different_keys(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
         if pairs:
             detail = f"{pairs[0]} share no logins, sessions or caches"
             yield Fault("cluster", f"the machines of the site {site} have different SECRET_KEYs", detail, advice)
+
+
+def _different_apps(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
+    """Yield a fault if the declared names differ. The names of classes may differ during the deploy of a new name."""
+    declaring = [node for node in nodes if node.get("declared_name")]
+    if len({node["declared_name"] for node in declaring}) > 1:
+        advice = "stop each member that has the wrong app, and replace it by a new member (docs/membership.md)"
+        yield Fault("cluster", "its members run different apps", describe_apps(declaring), advice)
+
+
+def describe_apps(nodes: Sequence[Mapping[str, Any]]) -> str:
+    """Describe which nodes run which app, as in "Stock named 'stock' on n1, n2"; "" if no node reports its app."""
+    ids: dict[str, list[str]] = {}
+    for node in nodes:
+        if app := node.get("app"):
+            name = node.get("declared_name")
+            ids.setdefault(f"{app} named {name!r}" if name else app, []).append(node["id"])
+    return "; ".join(f"{app} on {', '.join(running)}" for app, running in ids.items())
 
 
 def describe_backup(node: Mapping[str, Any]) -> str:

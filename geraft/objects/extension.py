@@ -45,6 +45,7 @@ class ObjectExtension(NodeExtension):
         adapted = getattr(outer, "app", None) if isinstance(outer, RaftApp) else None
         self._is_checked = getattr(adapted, "_geraft_user_class", None) is checks
         self._has_user_app = not all(type(app).__module__.startswith("geraft.") for app in (outer, adapted))
+        self.app_name = f"object {checks.object_name}" if self._is_checked else ""
         self.is_editable = self._is_checked and checks.has_user_code
         self.is_hidden = checks.has_user_code and not self._is_checked
         self.default_hash = checks.default_hash if self._is_checked else None
@@ -147,7 +148,7 @@ class ObjectExtension(NodeExtension):
         if not self._is_checked:
             return status
         explanation = "; ".join(filter(None, [status.explanation, self._checks.describe_variables()]))
-        return replace(status, app=f"object {self._checks.object_name}", explanation=explanation)
+        return replace(status, explanation=explanation)
 
     def on_stuck(self, index: int) -> str:
         return self._checks.way_out(index)

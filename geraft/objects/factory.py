@@ -27,6 +27,12 @@ def app_from_factory(factory: Callable[[], Any]) -> Any:
     return ObjectApp(factory)
 
 
+def object_class_of(app: object) -> type[ReplicatedObject] | None:
+    """Return the class of the replicated object that a result of app_from_factory runs; None for any other app."""
+    kind = getattr(app, "kind", None)  # a user's own app may use this name for anything
+    return kind if isinstance(kind, type) and issubclass(kind, ReplicatedObject) else None
+
+
 def open_empty(app: RaftApp) -> Callable[[], None]:
     """Open an app for use outside of a node, and return a function that closes it. Only an app that keeps its state
     on disk is actually opened.

@@ -225,7 +225,7 @@ class NodeExtension:
     def on_status(self, status: NodeStatus) -> NodeStatus:
         """Return the status with the app's own fields.
 
-        Objects add the name of the class, and databases add their sizes and writers.
+        Objects add the findings about their variables, and databases add their sizes and writers.
         """
         return status
 
@@ -323,6 +323,12 @@ class NodeExtension:
     the hash's version. Differences between nodes are reported, but cause no quarantine.
 
     Objects have it, to detect commands of a user's class that are not deterministic.
+    """
+
+    app_name = ""
+    """The name of the app in the status and in the node's directory; "" for the name of the app's class.
+
+    Objects set it, because the same class of geraft runs all of them.
     """
 
     is_editable = False

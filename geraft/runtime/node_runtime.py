@@ -156,6 +156,7 @@ class NodeRuntime:
         parts.applier.start(self._threads)
         if self._has_address_file:
             writer.run(partial(load_addresses, parts.storage.path), start.left(), start.too_long("reading addresses"))
+        writer.run(parts.app_check.check, start.left(), start.too_long("reading the name of the app"))
         log_check = LogCheck(self.spec, parts, self._seeds, start)
         log_check.check_before_open()
         state: StoredState = writer.run(parts.store_opener.open, start.left(), start.too_long("opening the log store"))
@@ -172,6 +173,7 @@ class NodeRuntime:
         start_extension = partial(parts.start_extension, life.call_later)
         if last_index := parts.applier.run(start_extension, start.left(), start.too_long("starting the app")):
             replay_log(life, start, last_index)
+        writer.run(parts.app_check.record, start.left(), start.too_long("recording the name of the app"))
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
         self._check_standing(start)

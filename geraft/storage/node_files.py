@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import os
 import re
+from glob import glob
 from pathlib import Path
 
-from geraft.storage.base import LOG_NAMES
+from geraft.storage.base import LOG_NAMES, RaftStorage
 
-STORE_SUFFIXES = (".lock", ".identity", ".joining", ".learner", ".deferred", ".superseded", ".spared", "-wal", "-shm")
+STORE_SUFFIXES = (
+    ".lock",
+    ".identity",
+    ".app",
+    ".joining",
+    ".learner",
+    ".deferred",
+    ".superseded",
+    ".spared",
+    "-wal",
+    "-shm",
+)
 """Suffixes that are added to the path of a log to name the other files of its store."""
 TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".lease.sock", ".clock", ".commit", ".processes", ".addresses")
 """Suffixes of further files beside a log, which hold none of its data."""
@@ -28,8 +40,47 @@ def check_no_node_file(path: str | os.PathLike[str]) -> None:
     """Raise FileExistsError if an output file at this path would replace a file of a node, or be mistaken for one."""
     for target in (Path(os.path.abspath(path)), Path(os.path.realpath(path))):  # a link may lead in or out
         for directory in target.parents:
-            if NODE_FILE.fullmatch(target.relative_to(directory).as_posix()) and _is_data_directory(directory):
+            if _is_node_file(target.relative_to(directory).as_posix(), directory):
                 raise FileExistsError(f"{os.fspath(path)} belongs to the node of {directory}: choose another name")
+
+
+def _is_node_file(name: str, directory: Path) -> bool:
+    """Return whether the directory is that of a node, and the relative path is one that only the node may write."""
+    if NODE_FILE.fullmatch(name):
+        return _is_data_directory(directory) or bool(kinds_of_other_logs(directory))
+    if not name.startswith("log."):
+        return False
+    logs = (rf"log\.{re.escape(kind)}" for kind in kinds_of_other_logs(directory))
+    return any(re.fullmatch(rf"{log}(?:{SUFFIXES}|-snapshots|-databases|-data\.db)?(?:/.+)?", name) for log in logs)
+
+
+def kinds_of_other_logs(directory: Path) -> list[str]:
+    """Return each KIND for which the directory has a log `log.KIND` of a plugin, even if that plugin is missing.
+
+    The files that a node writes beside its log distinguish it from other files with such a name.
+    """
+    records = [name for suffix in (".app", ".commit") for name in glob(f"log.*{suffix}", root_dir=directory)]
+    logs = {name.rpartition(".")[0] for name in records} - {*LOG_NAMES.values()}
+    kinds = {name.removeprefix("log.") for name in logs if os.path.exists(directory / name)}
+    return sorted(kinds - LOG_NAMES.keys())
+
+
+def find_snapshots(storage: RaftStorage) -> str:
+    """Return the directory in which to look for the snapshots of a stopped node.
+
+    `geraft serve` keeps those of a SimpleRaftApp in `snapshots` also if the log is that of a plugin, whose
+    snapshots_path is named after the log.
+    """
+    directory, name = os.path.split(storage.path)
+    usual = os.path.join(directory, "snapshots")
+    is_of_plugin = name.startswith("log.") and not _is_data_directory(Path(directory))
+    if is_of_plugin and _has_snapshots(usual) and not _has_snapshots(storage.snapshots_path):
+        return usual
+    return storage.snapshots_path
+
+
+def _has_snapshots(directory: str) -> bool:
+    return bool(glob("snapshot-*", root_dir=directory))
 
 
 def _is_data_directory(directory: Path) -> bool:

@@ -32,6 +32,7 @@ LOG_SUFFIXES = (
     "-shm",
     "-journal",
     ".identity",
+    ".app",
     ".joining",
     ".learner",
     ".deferred",

@@ -122,6 +122,7 @@ class HandParts(NodeComponents):
             label=node.id,
         )
         self.log_writer.queue = self.applier.queue = node.queue
+        node.gate = self.applier.read_gate
         self.readers = node
         self.identity = Identity("cluster", node.id, node.raft.store_id)
         self.raft, self.inbox = node.raft, node.inbox

@@ -9,6 +9,7 @@ The parts of the applier, which run on its thread:
 
 batches             applies batches of entries to the app and to the ClusterState
 installer           replaces the state as a whole: at the start, and with a snapshot of the leader
+read_gate           keeps reads away from a state that is only half installed
 state_hash_checker  compares hashes of the state with the majority's
 costly_entries      verdicts about commands that may exhaust the nodes
 deadlines           passes log time to the app, and reports its next deadline

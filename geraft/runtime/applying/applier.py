@@ -22,6 +22,7 @@ from geraft.runtime.applying.costly_entries import CostlyEntries
 from geraft.runtime.applying.installer import Installer
 from geraft.runtime.applying.pauses import Pauses, Stopped
 from geraft.runtime.applying.progress import Progress
+from geraft.runtime.applying.read_gate import ReadGate
 from geraft.runtime.applying.retries import NeedsRepair, Retrier
 from geraft.runtime.applying.state_hash_checker import Diverged, StateHashChecker, StateHashReady
 from geraft.runtime.disk_reserve import DiskReserve
@@ -132,6 +133,7 @@ class Applier(WorkerThread):
         self.apply_error = ""
         self.state_error = ""
         self.recent = RecentEntries()
+        self.read_gate = ReadGate(app)
         self._progress = Progress()
         self._pauses = Pauses(self.recent)
         self.retrier = Retrier(
@@ -169,12 +171,14 @@ class Applier(WorkerThread):
             progress=self._progress,
             recent=self.recent,
             retrier=self.retrier,
+            read_gate=self.read_gate,
             links=links,
             on_replaced=self._on_state_replaced,
             pause=self._pause,
             label=label,
         )
-        if hasattr(app, "leader_first"):  # a public attribute, so a user's app may have it too
+        # A user's app may have this public attribute too, or use the name for a value of its own.
+        if hasattr(app, "leader_first") and isinstance(app.leader_first, CostlyEntries | None):
             app.leader_first = costly
 
     def limit_fetches(self, room: FetchRoom) -> None:

@@ -10,11 +10,13 @@ from functools import partial
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.core.snapshots import Snapshot
+from geraft.errors import Refused, StorageCorrupt, StorageForeign
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.batches import BatchApplier
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.applying.pauses import Stopped
 from geraft.runtime.applying.progress import Progress
+from geraft.runtime.applying.read_gate import ReadGate
 from geraft.runtime.applying.retries import Retrier
 from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.runtime.snapshots.fetch_room import FetchRoom, NoRoomToFetch
@@ -46,6 +48,7 @@ class Installer:
         progress: Progress,
         recent: RecentEntries,
         retrier: Retrier,
+        read_gate: ReadGate,
         links: NodeLinks,
         on_replaced: Callable[[], None],
         pause: Callable[[float], None],
@@ -57,6 +60,7 @@ class Installer:
         self._progress = progress
         self._recent = recent
         self._retrier = retrier
+        self._read_gate = read_gate
         self._on_replaced = on_replaced
         self._label = label
         self._links = links
@@ -82,23 +86,40 @@ class Installer:
             self._app_disk.commit_without_retries(snapshot.last_entry, self._batches.cluster_state)
 
     def install(self, snapshot: Snapshot) -> None:
-        """Replace the state with a fetched snapshot. Raises Stopped; the next start then installs it again."""
-        if self.room is None:
-            self._app.install_snapshot(snapshot.index)
-        else:
-            self.room.install(snapshot, self._pause)
-        self._recent.forget()
-        self._batches.restore(snapshot.sessions)
+        """Replace the state with a fetched snapshot, and retry while the app raises.
+
+        Raises Stopped; the next start then installs the snapshot again. Raises StorageCorrupt and StorageForeign, as
+        the same bytes would fail at every attempt.
+        """
+        self._read_gate.before_installation()
+        replace_state = partial(self._replace_state, snapshot)
+        self._retrier.call("install_snapshot", replace_state, snapshot.index, final=(StorageCorrupt, StorageForeign))
         self._on_replaced()
         cluster_state = self._batches.cluster_state
         if self._app_disk is not None:
             self._app_disk.commit(snapshot.last_entry, cluster_state)
+        self._read_gate.open()
         self._progress.reset_to(snapshot.index)
         log.info("%s: installed snapshot %d.%d, %d bytes", self._label, *snapshot.last_entry, snapshot.size_bytes)
         self._batches.deadlines.report(cluster_state.time.entry)  # the log time has changed with the snapshot
         self._links.events.applied(snapshot.index)
         self._links.events.installed(snapshot)
         self._recent.wake()
+
+    def _replace_state(self, snapshot: Snapshot) -> None:
+        """Make one attempt to install the snapshot. After a failure, the state may be neither the old nor the new."""
+        try:
+            if self.room is None:
+                self._app.install_snapshot(snapshot.index)
+            else:
+                self.room.install(snapshot, self._pause)
+            self._recent.forget()
+            self._batches.restore(snapshot.sessions)
+        except BaseException as error:
+            self._read_gate.close()
+            if isinstance(error, Refused):  # the retrier would take it for a result
+                raise RuntimeError(f"a snapshot can't be refused: {error}") from error
+            raise
 
     def save_fetched(self, fetch: SnapshotFetch) -> Snapshot | None:
         """Store a snapshot while it arrives. Return the snapshot, or None if the fetch failed.

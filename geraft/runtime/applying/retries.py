@@ -18,6 +18,8 @@ from geraft.threads.signal_handlers import raised_by_signal_handler
 
 log = Logger(__name__)
 
+Errors = tuple[type[BaseException], ...]
+
 APP_ERRORS = (Exception, gevent.Timeout, gevent.GreenletExit)
 """Errors after which the same entry is retried. gevent.Timeout and GreenletExit are not subclasses of Exception."""
 
@@ -30,12 +32,12 @@ class NeedsRepair(Exception):
     """Ends the retries of a call that has found damaged files, because a snapshot is to replace them."""
 
 
-def may_retry(error: BaseException) -> bool:
+def may_retry(error: BaseException, final: Errors = ()) -> bool:
     """Whether the exception means that the app has changed nothing and may be called again.
 
     After an exception from a signal handler, the app may have changed its state, so a retry might apply an entry twice.
     """
-    is_final = isinstance(error, Stopped | ClassEdited | NeedsRepair)
+    is_final = isinstance(error, (Stopped, ClassEdited, NeedsRepair, *final))
     return isinstance(error, APP_ERRORS) and not is_final and not raised_by_signal_handler(error)
 
 
@@ -82,21 +84,24 @@ class Retrier:
         cluster = self._links.cluster
         return cluster is not None and cluster.has_other_voters()
 
-    def call(self, called: str, call: Callable[[], None], index: int) -> None:
+    def call(self, called: str, call: Callable[[], None], index: int, *, final: Errors = ()) -> None:
         """Call the app, and retry while it raises. Raises Stopped, and Refused if the first attempt raises it.
 
         called: the name of the call in messages. index: the entry for which the call is made.
+        final: further errors that end the retries, and are raised.
         """
         try:
             call()
         except Refused:
             raise
         except APP_ERRORS as error:
-            if not may_retry(error):
+            if not may_retry(error, final):
                 raise
-            self.retry(called, call, index, error)
+            self.retry(called, call, index, error, final=final)
 
-    def retry(self, called: str, call: Callable[[], Any], index: int, error: BaseException) -> Any:
+    def retry(
+        self, called: str, call: Callable[[], Any], index: int, error: BaseException, *, final: Errors = ()
+    ) -> Any:
         """Retry a call whose first attempt has raised `error`. Return its result or its refusal. Raises Stopped."""
         self._note_failure(called, index, 1, error)
 
@@ -116,7 +121,7 @@ class Retrier:
         self.pause_once()
         retrying = tenacity.Retrying(
             wait=self._wait,
-            retry=tenacity.retry_if_exception(may_retry),
+            retry=tenacity.retry_if_exception(lambda again: may_retry(again, final)),
             sleep=self._pause,
             after=note,
             reraise=True,

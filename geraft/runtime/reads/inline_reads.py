@@ -69,8 +69,8 @@ class InlineReader:
         read_lease = parts.lease_reads.publisher.view
         sole_index = parts.lease_reads.sole_voter.commit_index
         applied_index = parts.applier.applied_index
-        if parts.applier.state_error:
-            return False  # the node loop raises the right error
+        if parts.applier.state_error or parts.applier.read_gate.is_closed:
+            return False  # the node loop raises the right error, or holds the read back
         if consistency is Consistency.LEASE:
             now = parts.clock()
             has_read_lease = applied_index >= read_lease.read_index and now < read_lease.until_seconds
@@ -226,7 +226,7 @@ class InlineReader:
 
         Raises ReadFailed if process_read raises. Interrupts and the caller's own gevent.Timeout pass through.
         """
-        answer = self._call_app(self._parts.app.process_read, request)
+        answer = self._call_app(self._parts.applier.read_gate.read, request)
         if not isinstance(answer, bytes):
             raise ReadFailed(f"process_read must return bytes, not {type(answer).__name__}")
         return answer

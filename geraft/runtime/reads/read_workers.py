@@ -11,6 +11,7 @@ from geraft.calls.requests import Call
 from geraft.common.read_deadline import start_deadline
 from geraft.errors import GeraftError, ProposalDropped, ReadFailed, ReadTimeout
 from geraft.rights import AccessRules
+from geraft.runtime.applying.read_gate import ReadGate
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.reads.passing_reads import PassingReads
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
@@ -35,6 +36,7 @@ class ReadWorkers:
     have their own queue, and get reads in round-robin order.
 
     key_authorizer: the component that enforces the clients' access rules. By default there are no rules.
+    gate: the gate through which the app is read. By default it is always open.
     """
 
     CHUNK = 64
@@ -50,12 +52,13 @@ class ReadWorkers:
         on_crash: Callable[[BaseException], None],
         pool: ThreadPool | None = None,
         key_authorizer: KeyAuthorizer | None = None,
+        gate: ReadGate | None = None,
     ) -> None:
-        self._app = app
+        self.gate = gate = gate or ReadGate(app)
         key_authorizer = key_authorizer or KeyAuthorizer()
         self._queued: dict[int, list[Call]] = {}
         """The chunks in the queues, by their id(). The thread that removes a chunk from this dict answers it."""
-        self._workers = [_ReadWorker(app, on_crash, pool, key_authorizer, self._queued) for _ in range(threads)]
+        self._workers = [_ReadWorker(gate, on_crash, pool, key_authorizer, self._queued) for _ in range(threads)]
         self._turns = itertools.cycle(self._workers)
 
     def start(self, threads: ThreadBackend = NATIVE_THREADS) -> None:
@@ -115,14 +118,14 @@ class ReadWorkers:
 class _ReadWorker(WorkerThread):
     def __init__(
         self,
-        app: RaftApp,
+        gate: ReadGate,
         on_crash: Callable[[BaseException], None],
         pool: ThreadPool | None,
         key_authorizer: KeyAuthorizer,
         queued: dict[int, list[Call]],
     ) -> None:
         super().__init__("geraft reader", on_crash, pool)
-        self._app = app
+        self._gate = gate
         self._key_authorizer = key_authorizer
         self._queued = queued
         self._shares = pool is None
@@ -148,7 +151,7 @@ class _ReadWorker(WorkerThread):
         answered: list[Call] = []
         values: list[bytes] = []
         size_bytes = 0
-        process_read: Callable[[bytes], bytes | None] = item.read if is_passing else self._app.process_read
+        process_read: Callable[[bytes], bytes | None] = item.read if is_passing else self._gate.read
         now = monotonic()
         for call in calls:
             if call.deadline < now:  # its caller has stopped waiting

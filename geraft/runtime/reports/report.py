@@ -9,7 +9,6 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 
-from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.common.versions import FEATURE_LEVEL, LOG_VERSION, WIRE_VERSION, __version__
 from geraft.core.effects import Role
@@ -249,7 +248,8 @@ class StatusReporter:
             hub_stalls=parts.stalls.count,
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
-            app=_name_of(parts.app),
+            app=parts.app_check.class_name,
+            declared_name=parts.app_check.declared_name,
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,
             wire_version=WIRE_VERSION,
@@ -309,12 +309,6 @@ class StatusReporter:
         return peer_statuses(
             self._parts.raft, self.configuration, heard_at, self._all_refusals(), self.carriers, monotonic(), due_index
         )
-
-
-def _name_of(app: RaftApp) -> str:
-    """Return the name of the app as its author knows it: the name of its class."""
-    adapted = getattr(app, "app", app)  # a SimpleRaftApp
-    return type(adapted).__name__
 
 
 def peer_statuses(

@@ -260,6 +260,9 @@ class NodeStatus:
     lease_reads_asked counts a read on the node that receives the read first. The leader's count includes the reads of
     clients, because clients send them to the leader.
     """
+    declared_name: str = ""
+    """The name that the state machine declares with the class keyword `name`. Empty if it declares none, or if the
+    node's release is older than 0.8.0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,6 +4,7 @@ lifecycle        the order in which a node starts, stops and fails
 node_components  creates a node's components in the order of their dependencies, for nodes and for the simulator
 resume           opens the store, restores the app, and derives the first state of the core
 log_check        refuses a log that is new, old or foreign beside the node's other files, or keeps these files
+app_check        records the name of the app, and refuses another app in a directory with a declared name
 replay           applies the entries after the snapshot again before the node runs, if the app asks for that
 member_list      prepares an empty store, or checks the list of members against existing state
 entry_state      whether the node has entered a cluster, and why it still waits

@@ -4,15 +4,16 @@ The names in brackets are the hooks of the app's NodeExtension. tests/runtime/te
 
 A node starts in this order (NodeRuntime._begin):
 
-1. The log writer opens the store, and checks or initialises it. Before the store is created or initialised, the applier
-   looks for files that contradict it [find_files].
+1. The log writer checks the name of the app, opens the store, and checks or initialises it. Before the store is created
+   or initialised, the applier looks for files that contradict it [find_files].
 2. The applier ends the read lease of an earlier process, and opens the app's files [before_restore]. It restores the
    app from its own disk, or from the newest snapshot that is readable and that the hook has not excluded. The data
    of another app ends the start [on_foreign_snapshot, before_empty_state].
 3. The hub creates the core, the transport and the node loop, but starts none of them.
 4. The applier starts the extension [on_start]. If that asks for a replay, the applier applies these entries
    [before_batch, after_batch, after_replay]. An error fails the start, and the log is then unchanged.
-5. The transport starts, and the node asks the other members whether it may run.
+5. The log writer records the name of the app. The transport starts, and the node asks the other members whether it
+   may run.
 6. The node accepts calls, and its loop begins [the hooks for calls].
 
 From step 3 on, a node repairs damaged files of its app if the cluster has another voter. The applier enters quarantine

@@ -55,6 +55,7 @@ from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshots.fetch_room import FetchRoom
 from geraft.runtime.snapshots.snapshot_manager import PeriodicFold, SnapshotManager
 from geraft.runtime.space_reclaimer import SpaceReclaimer
+from geraft.runtime.startup.app_check import AppCheck
 from geraft.runtime.startup.entry_state import EntryState
 from geraft.runtime.startup.resume import (
     StoreOpener,
@@ -119,6 +120,7 @@ class NodeComponents:
     ) -> None:
         self.app = app
         self.extension = extension = extension_of(app)
+        self.app_check = AppCheck(app, extension, storage, label)
         self.storage = storage
         self.label = label
         self.entry = EntryState()
@@ -176,7 +178,9 @@ class NodeComponents:
         applier.limit_fetches(self.fetch_room)
         self.applied_log = AppliedLog(applier, storage, self.snapshot_manager, lambda: self.raft.durable_index)
         self.key_authorizer = KeyAuthorizer(app, lambda: applier.cluster_state.access)
-        self.readers = self.readers_kind(app, settings.read_threads, on_crash, app_pool, self.key_authorizer)
+        self.readers = self.readers_kind(
+            app, settings.read_threads, on_crash, app_pool, self.key_authorizer, applier.read_gate
+        )
 
     def _spans(self, name: str) -> TraceSpans:
         return TraceSpans(name, partial(self.dispatcher.send, signals.write_traced))

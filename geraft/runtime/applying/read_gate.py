@@ -1,0 +1,65 @@
+"""ReadGate: keeps reads away from a state that a snapshot has replaced only in part (docs/hazards.md, rule 45)."""
+
+from __future__ import annotations
+
+from geraft.app import RaftApp
+from geraft.common.app_base import is_included_app
+from geraft.common.read_deadline import start_deadline
+from geraft.common.time_limits import time_limits
+from geraft.errors import ReadTimeout
+from geraft.threads.native import monotonic
+from geraft.threads.signal_handlers import raise_interrupt
+from geraft.threads.waiters import sleep
+
+POLL_SECONDS = 0.005
+
+
+class ReadGate:
+    """Runs the app's process_read, and repeats a read that has overlapped an installation.
+
+    The applier closes and opens the gate, and any thread reads through it. While the gate is closed, the node loop
+    holds new reads back, so only the reads that were already under way wait here.
+    """
+
+    def __init__(self, app: RaftApp) -> None:
+        self._app = app
+        self._changes = 0  # odd while the gate is closed
+
+    @property
+    def is_closed(self) -> bool:
+        return bool(self._changes & 1)
+
+    def before_installation(self) -> None:
+        """Close the gate for the app of a user. The apps of geraft answer from their old state until they swap it."""
+        if not is_included_app(self._app):
+            self.close()
+
+    def close(self) -> None:
+        self._changes |= 1
+
+    def open(self) -> None:
+        self._changes += self._changes & 1
+
+    def read(self, request: bytes) -> bytes:
+        """Return the answer of process_read for a whole state. Raises ReadTimeout, and the errors of the app."""
+        while True:
+            changes = self._changes
+            if changes & 1:
+                self._wait_until_open()
+                continue
+            try:
+                answer = self._app.process_read(request)
+            except Exception as error:
+                if self._changes == changes:
+                    raise
+                raise_interrupt(error)
+            else:
+                if self._changes == changes:
+                    return answer
+
+    def _wait_until_open(self) -> None:
+        deadline = start_deadline.get() or monotonic() + time_limits.call_seconds
+        while self.is_closed:
+            if monotonic() > deadline:
+                raise ReadTimeout("the node is replacing its state by a snapshot: ask another node")
+            sleep(POLL_SECONDS)

@@ -1,0 +1,67 @@
+"""The record of the app that runs on a log (log.db.app). A store without a path has no such file."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import NamedTuple
+
+from geraft.errors import StorageFailed, StorageForeign
+from geraft.files import close_now, new_file, write_all
+
+
+class AppRecord(NamedTuple):
+    """The name of an app.
+
+    is_declared: whether the app has declared the name. Otherwise it is the name of the app's class.
+    """
+
+    name: str
+    is_declared: bool
+
+
+def app_record_path(store_path: str) -> str:
+    return f"{os.path.abspath(store_path)}.app"
+
+
+def read_app_record(store_path: str) -> AppRecord | None:
+    """Return the record; None if there is none, or if the file holds something else. Raises StorageFailed."""
+    if not store_path:
+        return None
+    path = app_record_path(store_path)
+    try:
+        with open(path, "rb") as file:
+            found = json.load(file)
+    except (FileNotFoundError, NotADirectoryError, ValueError):
+        return None
+    except OSError as error:
+        raise StorageFailed(f"{path} can't be read: {error.strerror}", path=path) from error
+    match found:
+        case {"name": str(name), "is_declared": bool(is_declared)} if name.isprintable():
+            return AppRecord(name, is_declared)
+    return None
+
+
+def check_declared_name(store_path: str, name: str) -> None:
+    """Raise StorageForeign if the record has a declared name other than this one. Raises StorageFailed."""
+    found = read_app_record(store_path)
+    if found is not None and found.is_declared and found.name != name:
+        raise StorageForeign(
+            f"{store_path} belongs to the app {found.name!r}, not to {name!r}. Nothing was changed: start the node with"
+            f" the app whose class declares name={found.name!r}. If this record is wrong, delete"
+            f" {app_record_path(store_path)}, which holds no data",
+            path=store_path,
+        )
+
+
+def write_app_record(store_path: str, record: AppRecord) -> None:
+    """Replace the record durably. The caller must hold the store's lock. Raises StorageFailed."""
+    if not store_path:
+        return
+    path = app_record_path(store_path)
+    try:
+        with new_file(path, f"{path}.new") as descriptor:
+            write_all(descriptor, [json.dumps(record._asdict()).encode() + b"\n"], 0)
+    except OSError as error:
+        raise StorageFailed(f"{path} can't be written: {error.strerror}", path=path) from error
+    close_now(descriptor)

@@ -1,0 +1,162 @@
+"""A directory records the name of its app."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from own_apps import Directory, Orders, Unfinished, Wrapper
+from runtime_parts import QUICK
+
+import geraft
+from geraft import MemoryStorage, RaftHost, to_raft_app
+from geraft.errors import ConfigError, StorageForeign
+from geraft.kv import KeyValueApp, put
+from geraft.rights import keys_reader
+
+
+class Shop(Orders, name="shop"):
+    pass
+
+
+class RenamedShop(Shop):
+    pass
+
+
+class Depot(Unfinished, name="depot"):
+    pass
+
+
+def record_in(directory: Path) -> Any:
+    return json.loads((directory / "log.db.app").read_text())
+
+
+def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [message for message in caplog.messages if "was last used by" in message]
+
+
+@pytest.mark.parametrize("other", [Depot, Unfinished])
+def test_rule_46_declared_name_refuses_another_app(tmp_path: Path, other: type[Unfinished]) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(Shop()) as node:
+        node.apply(b"")
+        before = node.read(b"")
+    app = other()
+    with pytest.raises(StorageForeign, match=r"belongs to the app 'shop'.*name='shop'.*delete .*log\.db\.app"):
+        directory.node(app).start().stop()
+    assert app.value == 0 and record_in(tmp_path) == {"name": "shop", "is_declared": True}
+    with directory.node(Shop()) as node:
+        assert node.read(b"") == before
+
+
+def test_rule_46_process_with_another_app_does_not_attach(tmp_path: Path) -> None:
+    members = Directory(tmp_path).members
+    with geraft.open(tmp_path, Shop, members=members, config=QUICK):
+        with pytest.raises(StorageForeign, match="belongs to the app 'shop', not to 'Orders'"):
+            geraft.open(tmp_path, Orders, members=members).stop()
+        with geraft.open(tmp_path, Orders, members=members, role="attach") as attached:
+            assert attached.status().declared_name == "shop"
+
+
+def test_subclasses_and_wrappers_keep_a_declared_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    directory = Directory(tmp_path)
+    for app, class_name in (
+        (Shop(), "Shop"),
+        (RenamedShop(), "RenamedShop"),
+        (Wrapper(to_raft_app(Shop())), "Wrapper"),
+    ):
+        with directory.node(app) as node:
+            assert (node.status().app, node.status().declared_name) == (class_name, "shop")
+    assert warnings_in(caplog) == []
+
+
+def test_other_change_of_the_name_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    directory = Directory(tmp_path)
+    for app in (Orders(), Orders(), Wrapper(to_raft_app(Orders())), Shop(), Shop()):
+        directory.node(app).start().stop()
+    first, second = warnings_in(caplog)
+    assert "by the app 'Orders', and is now used by 'Wrapper'" in first
+    assert "by the app 'Wrapper', and is now used by 'shop'" in second
+
+
+@pytest.mark.parametrize("content", [None, b"", b"\xff\x00", b'{"name": 5}'])
+def test_directory_without_a_record_gets_one(tmp_path: Path, content: bytes | None) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(Shop()) as node:
+        node.apply(b"")
+        before = node.read(b"")
+    (tmp_path / "log.db.app").unlink()
+    if content is not None:
+        (tmp_path / "log.db.app").write_bytes(content)
+    with directory.node(Orders()) as node:
+        assert node.read(b"") == before
+    assert record_in(tmp_path) == {"name": "Orders", "is_declared": False}
+
+
+def test_failed_start_of_a_wrong_app_keeps_the_record(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(KeyValueApp()) as node:
+        node.apply(put("color", b"green"))
+        node.take_snapshot()
+    with pytest.raises(ValueError, match="Expecting value"):
+        directory.node(Shop()).start()
+    assert record_in(tmp_path) == {"name": "KeyValueApp", "is_declared": False}
+
+
+def test_node_starts_although_the_record_cannot_be_written(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "log.db.app.new").mkdir()
+    with Directory(tmp_path).node(Shop()) as node:
+        assert node.apply(b"")
+    assert "the name of the app is not recorded" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["", None, 5, "two\nlines", "x" * 256])
+def test_invalid_name_is_rejected(name: Any) -> None:
+    with pytest.raises(ConfigError, match="the name of Wrong must be"):
+
+        class Wrong(Orders, name=name):
+            pass
+
+
+def test_mixin_keeps_its_own_keyword_name(tmp_path: Path) -> None:
+    registered = []
+
+    class Registered:
+        def __init_subclass__(cls, name: str = "", **options: Any) -> None:
+            super().__init_subclass__(**options)
+            registered.append(name)
+
+    class Earlier(Orders, Registered, name="entry"):
+        pass
+
+    with Directory(tmp_path).node(Earlier()) as node:
+        assert (registered, node.status().declared_name) == (["entry"], "")
+
+
+@pytest.mark.parametrize("base", [Orders, Unfinished])
+def test_app_may_have_any_attribute(tmp_path: Path, base: type) -> None:
+    attributes = {"kind": "gas", "name": "meter", "app": object(), "leader_first": True, "node": 1, "context": 2}
+    meter = type("Meter", (base,), attributes)()
+    with geraft.open(tmp_path, meter, members=Directory(tmp_path).members, config=QUICK) as node:
+        assert node.apply(b"")
+        assert (node.status().app, node.status().declared_name) == ("Meter", "")
+    assert {name: getattr(meter, name) for name in attributes} == attributes
+
+
+def test_attribute_app_does_not_hide_keys_of() -> None:
+    class WithSite(Unfinished):
+        app = object()
+        keys_of = staticmethod(KeyValueApp.keys_of)
+
+    assert keys_reader(WithSite()) is KeyValueApp.keys_of
+
+
+def test_host_takes_a_simple_app(tmp_path: Path) -> None:
+    members = Directory(tmp_path).members
+    with (
+        RaftHost(members["n1"], config=QUICK) as host,
+        host.node("shop", Shop(), MemoryStorage(), id="n1", bootstrap=members) as node,
+    ):
+        assert int(node.apply(b"")) > 0
