@@ -18,6 +18,7 @@ from geraft.errors import ConfigError, RecoveryRefused, StorageError
 from geraft.names import checked_members
 from geraft.replicated import sessions
 from geraft.storage.base import Identity, RaftStorage, StoredState
+from geraft.storage.node_files import find_snapshots
 
 READ_BYTES = 1 << 20
 """How many bytes of the log a recovery reads at a time, when it has to correct the term numbers of entries."""
@@ -80,7 +81,7 @@ def _verify(storage: RaftStorage, state: StoredState, outdated: list[int]) -> li
     from geraft.pages.files.names import databases_path
     from geraft.storage.snapshot_repositories import FileRepository, MemoryRepository
 
-    path = storage.snapshots_path
+    path = find_snapshots(storage)
     # A directory with only other files may belong to an app that has its own format, or another repository.
     is_beside = os.path.isdir(path) and bool(
         glob("snapshot-" + "[0-9]" * 20, root_dir=path) or not glob("*", root_dir=path)
@@ -93,9 +94,10 @@ def _verify(storage: RaftStorage, state: StoredState, outdated: list[int]) -> li
     state = replace(state, snapshots=tuple(one for one in state.snapshots if one.index not in outdated))
     try:
         repository = FileRepository(path) if is_beside else MemoryRepository()  # which creates no directory
-        index, skipped = StartingPointSearch(repository, databases_path(path), state, storage.read).find(reads_all=True)
+        search = StartingPointSearch(repository, databases_path(storage.snapshots_path), state, storage.read)
+        index, skipped = search.find(reads_all=True)
     except StorageError as error:
-        own_file = path.removesuffix("snapshots") + "data.db"  # a node of geraft.sql resumes from it
+        own_file = storage.snapshots_path.removesuffix("snapshots") + "data.db"  # geraft.sql resumes from it
         if os.path.isfile(own_file):
             return [f"the state was NOT verified ({error}). The node starts only if {own_file} is whole"]
         raise RecoveryRefused(f"the state of this node can't be read ({error})") from error

@@ -144,7 +144,7 @@ def test_served_node_loads_only_what_it_needs() -> None:
         f"{when_it_runs}geraft.signals.node_started.connect(end)\n{command('serve', *node)}",
     )
     assert "geraft.runtime.loop.node_loop" in loaded
-    assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.serve"}
+    assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.serve", "geraft.cli.log_stores"}
     assert not loaded & {
         "geraft.storage.sqlite",
         "geraft.storage.rocksdb",

@@ -22,7 +22,8 @@ from click.testing import CliRunner, Result
 import geraft
 from geraft import MemoryStorage, RaftNode, plugins, signals, to_raft_app
 from geraft.cli import main
-from geraft.cli.serve import StorageParam, make_app_and_storage
+from geraft.cli.log_stores import StorageParam
+from geraft.cli.serve import make_app_and_storage
 from geraft.errors import ConfigError
 from geraft.kv import KeyValueApp
 from geraft.node.plugin_pages import GroupPages, Pages

@@ -16,6 +16,7 @@ restore_directory               moves a restored node into its data directory
 progress        progress bars on a terminal
 times           the times that --at reads, and that commands print
 log, replay, recover            the log store of a stopped node
+log_stores      finds and creates the log store of a directory, also that of a plugin
 data, kv, feed  data of a cluster
 db              import, export and deletion of databases
 site_defaults   the settings of a site as defaults of the verbs

@@ -19,7 +19,8 @@ import click
 
 from geraft.admin.command import Failed, Verb, VerbGroup
 from geraft.admin.local_cluster import ADMIN, LocalCluster, directory_on_disk
-from geraft.cli.serve import StorageParam, make_app_and_storage
+from geraft.cli.log_stores import StorageParam
+from geraft.cli.serve import make_app_and_storage
 from geraft.common.environment import typed_size
 from geraft.common.platform import cpu_seconds_of
 from geraft.doctor.disk import filesystem_of

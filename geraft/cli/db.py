@@ -32,7 +32,8 @@ from geraft.admin.command import (
 )
 from geraft.cli.backup_files import key_option
 from geraft.cli.history import moment_in_backup, moment_in_node
-from geraft.cli.log import open_log_store, read_batches
+from geraft.cli.log import read_batches
+from geraft.cli.log_stores import open_log_store
 from geraft.cli.progress import progress_bars
 from geraft.cli.site_defaults import check_members
 from geraft.cli.stored_class import advise_app, class_name_in
@@ -415,9 +416,10 @@ def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> bo
 
 def _make_structures(factory: Callable[[], Any]) -> ObjectApp:
     """Return the app of the factory. Raises Failed unless its class can have databases."""
+    from geraft.objects.factory import object_class_of
     from geraft.structures import Structures
 
     app: ObjectApp = make_app(factory)
-    if not issubclass(getattr(app, "kind", object), Structures):
+    if not issubclass(object_class_of(app) or object, Structures):
         raise Failed("the class of the node is not a subclass of Structures, so it has no databases")
     return app

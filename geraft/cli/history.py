@@ -21,7 +21,8 @@ from geraft.admin.command import Failed
 from geraft.backups.joints import Stamp
 from geraft.backups.location import NAME, BackupDirectory, history_of
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, read_app_state, read_verified_head
-from geraft.cli.log import find_store, open_log_store, read_batches
+from geraft.cli.log import read_batches
+from geraft.cli.log_stores import find_store, open_log_store
 from geraft.cli.progress import progress_bar
 from geraft.cli.saved_log import SavedLog, WrongJoint
 from geraft.cli.times import local_time
@@ -33,6 +34,7 @@ from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_snapshot, time_in_session_table
 from geraft.storage.base import Identity, RaftStorage, StoredState
+from geraft.storage.node_files import find_snapshots
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 
@@ -180,7 +182,7 @@ def _continued_by_node(
     if state.identity is None or state.identity.cluster_id != moment.cluster_id:
         raise Failed(f"{place} belongs to another cluster than the backup")
     if last.index < state.base.index:
-        return _in_store(place, log, state, log.snapshots_path, at)
+        return _in_store(place, log, state, find_snapshots(log), at)
     if last.index > state.last_entry.index:
         raise Failed(
             f"the log in {place} has entries {state.first_index} to {state.last_entry.index}, and the backup ends at"
@@ -191,7 +193,7 @@ def _continued_by_node(
     else:
         joint = next((Stamp.of_snapshot(one) for one in state.snapshots if one.index == last.index), None)
     if joint is None:  # The store has only the term of that entry, which a reset node may have used twice.
-        return _in_store(place, log, state, log.snapshots_path, at)
+        return _in_store(place, log, state, find_snapshots(log), at)
     assert moment.begin is not None
     if not joint.matches(Stamp.of_snapshot(moment.begin)):
         raise Failed(
@@ -209,11 +211,11 @@ def moment_in_node(place: Path, at: datetime) -> Iterator[Moment]:
 
     _, original = find_store(place)
     with ExitStack() as stack:
-        path = Path(original.path)
+        path = place
         if isinstance(original, SqliteStorage) and is_held(original.lock_path):
             path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-export-"))) / "log.db"
             _copy_running_log(Path(original.path), path)
-        yield _in_store(place, *stack.enter_context(open_log_store(path)), original.snapshots_path, at)
+        yield _in_store(place, *stack.enter_context(open_log_store(path)), find_snapshots(original), at)
 
 
 def _copy_running_log(path: Path, target: Path) -> None:

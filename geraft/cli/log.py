@@ -1,4 +1,4 @@
-"""geraft log: shows the log store of a stopped node. Also opens and reads stores for replay, restore and recover."""
+"""geraft log: shows the log store of a stopped node. Also reads the entries of stores for other commands."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft.admin.command import Failed
+from geraft.cli.log_stores import open_log_store
 from geraft.common.table_connection import TableConnection, writing
 from geraft.core.entries import VOTING_DISABLED
 from geraft.names import printable
 from geraft.pages.commands import is_database_request
 from geraft.replicated.encoding import decode_level, decode_verdict
-from geraft.storage import LOG_NAMES
 from geraft.words import in_words
 
 if TYPE_CHECKING:
@@ -89,37 +89,6 @@ def dump(place: Path, first: int, last: int | None, as_json: bool, tables: Path 
         _print_state(state, as_json)
         for entry in entries:
             click.echo(json.dumps(entry) if as_json else _line(entry))
-
-
-@contextmanager
-def open_log_store(place: Path) -> Iterator[tuple[RaftStorage, StoredState]]:
-    """Open the store at a path. Raises Failed if there is none, and StorageError."""
-    _, storage = find_store(place)
-    state = storage.open()
-    try:
-        yield storage, state
-    finally:
-        storage.close()
-
-
-def find_store(place: Path) -> tuple[str, RaftStorage]:
-    """Return the kind of the log store at the path, and the unopened store.
-
-    The kind is a value of `geraft serve --storage`, and is detected from the files. Nothing is created. Raises Failed
-    if there is no store.
-    """
-    from geraft.storage import FileStorage, RocksdbStorage, SqliteStorage
-    from geraft.storage.segment import FILE_NAME
-
-    for path in (*(place / name for name in LOG_NAMES.values()), place):
-        if path.is_file():
-            return "sqlite", SqliteStorage(path)
-        names = {file.name for file in path.iterdir()} if path.is_dir() else set()
-        if "CURRENT" in names:
-            return "rocksdb", RocksdbStorage(path)
-        if any(map(FILE_NAME.fullmatch, names)):
-            return "file", FileStorage(path)
-    raise Failed(f"{place} holds no log store: give the data directory of a node, or the store itself")
 
 
 def read_batches(storage: RaftStorage, first_index: int, last_index: int) -> Iterator[EntryBatch]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from geraft.admin.command import Failed, MembersParam, current_site
-from geraft.cli.log import find_store
+from geraft.cli.log_stores import find_store
 from geraft.cli.progress import progress_bar
 from geraft.errors import RecoveryRefused
 
@@ -48,7 +48,7 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool, accep
     The store becomes the beginning of a new cluster with a new id. Other nodes of the old cluster can't join it with
     their data: they have to start with empty stores.
 
-    The command detects SQLite, file and RocksDB stores, and changes the store in one atomic step. After an
+    The command detects the kind of the store, and changes the store in one atomic step. After an
     interruption, run it without the flag to see whether the store was recovered.
 
     \b

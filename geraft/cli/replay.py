@@ -16,10 +16,10 @@ import click
 
 from geraft.admin.command import AppFactoryParam, Failed, explain_state_errors, for_terminal, make_app
 from geraft.cli.data import print_data, structures_over
-from geraft.cli.log import open_log_store
+from geraft.cli.log_stores import open_log_store
 from geraft.cli.progress import progress_bar
 from geraft.files import new_file
-from geraft.storage.node_files import check_no_node_file
+from geraft.storage.node_files import check_no_node_file, find_snapshots
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
@@ -98,7 +98,7 @@ def replay(
       geraft replay n1 geraft.sql:Database --to 5000 --snapshot-to then.db && sqlite3 then.db
     """
     from geraft.app import DiskRaftApp, RaftApp
-    from geraft.objects.factory import open_empty
+    from geraft.objects.factory import object_class_of, open_empty
     from geraft.pages.snapshots.references import open_stored_snapshot
     from geraft.simple import SimpleRaftApp, to_raft_app
 
@@ -117,7 +117,7 @@ def replay(
     asked = _request(request, request_base64)
     with contextlib.ExitStack() as stack:
         storage, state = stack.enter_context(open_log_store(place))
-        kept = snapshots or Path(storage.snapshots_path)
+        kept = snapshots or Path(find_snapshots(storage))
         to = state.last_entry.index if last is None else last
         usable = [snapshot for snapshot in state.snapshots if snapshot.index <= to]
         snapshot = usable[-1] if usable else None
@@ -158,7 +158,7 @@ def replay(
             answer = app.process_read(asked)
             click.echo(for_terminal(answer) if sys.stdout.isatty() else answer)
         if shown is not None:
-            print_data(structures_over(getattr(made, "kind", None), _LocalQueries(app)), shown, 0)
+            print_data(structures_over(object_class_of(made), _LocalQueries(app)), shown, 0)
 
 
 class _LocalQueries:

@@ -29,10 +29,11 @@ from geraft.admin.command import (
 )
 from geraft.cli.backup_files import key_option
 from geraft.cli.history import Moment, moment_in_backup
+from geraft.cli.log_stores import StorageParam, log_name
 from geraft.cli.progress import counted, progress_bar
 from geraft.cli.replay import apply_log
 from geraft.cli.restore_directory import check_unused, find_log, find_state, restoring
-from geraft.cli.serve import STORAGES, make_app_and_storage
+from geraft.cli.serve import make_app_and_storage
 from geraft.cli.site_defaults import check_members
 from geraft.cli.stored_class import advise_app, class_name_in
 from geraft.cli.times import TimestampParam, local_time
@@ -78,7 +79,7 @@ ANSWER_SECONDS = 3.0
 @click.option("--cluster-name", type=TextParam(), default="", help="Name of the new cluster, the same for each node.")
 @click.option(
     "--storage",
-    type=click.Choice([name for name in STORAGES if name != "memory"]),
+    type=StorageParam([*LOG_NAMES]),
     default="sqlite",
     show_default=True,
     help="The log store, as for geraft serve.",
@@ -165,7 +166,7 @@ def restore(
         click.echo(f"{member} runs in a cluster: nothing to do, as {node_id} joins it when started with the list")
         return
     with (
-        restoring(data_dir, LOG_NAMES[storage]) as temporary,
+        restoring(data_dir, log_name(storage)) as temporary,
         moment_in_backup(source, at, key_file, log_place) as moment,
     ):
         if (site := current_site()) is not None and site.is_alone and _is_assumed("voters"):
@@ -268,6 +269,7 @@ def _apply_later_entries(app: RaftApp, log: RaftStorage, begin: Snapshot, last: 
     """Apply the entries up to `last` to the app, which holds the state of `begin`. Return a snapshot of the result.
     Raises Failed."""
     from geraft.app import DiskRaftApp
+    from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 
     sessions = apply_log(app, log, begin, last.index).cluster_state.encode()
     if isinstance(app, DiskRaftApp):
@@ -278,6 +280,10 @@ def _apply_later_entries(app: RaftApp, log: RaftStorage, begin: Snapshot, last: 
     with progress_bar("saving the state"):
         store()
         size_bytes, checksum = measure(app.open_snapshot(last.index))
+    try:
+        check_not_empty(app, last.index, size_bytes)
+    except NotImplementedError as error:
+        raise Failed(f"the state of the {type(app).__name__} can't be saved, because {error}") from None
     with progress_bar("loading the state"):
         app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
     if last.index > begin.index:
@@ -305,6 +311,8 @@ def _fill(
     from geraft.pages.snapshots.stream import MAGIC as DATABASES_MAGIC
     from geraft.replicated.cluster_state import restored_cluster_state
     from geraft.replicated.encoding import time_in_session_table
+    from geraft.runtime.extension import extension_of
+    from geraft.runtime.startup.app_check import AppCheck
     from geraft.storage.base import Identity, new_store_id
 
     kept = moment.begin
@@ -338,5 +346,8 @@ def _fill(
                 sessions=restored_cluster_state(time, kept.sessions),  # keeps the time, and drops all sessions
             )
         )
+        AppCheck(app, extension_of(app), store, node_id).record()
     finally:
         store.close()
+    if not (directory / log_name(storage)).exists():
+        raise Failed(f"the store {storage} does not keep its log at the path that it is given, so it can't be restored")

@@ -17,9 +17,9 @@ from pathlib import Path
 import click
 
 from geraft.admin.command import Failed
+from geraft.cli.log_stores import logs_in
 from geraft.errors import StorageLocked
 from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
-from geraft.storage import LOG_NAMES
 from geraft.storage.node_files import RESTORING
 from geraft.storage.ownership import keep_owner
 from geraft.storage.set_aside import LOG_SUFFIXES, SET_ASIDE, STATE_NAMES
@@ -27,7 +27,7 @@ from geraft.storage.store_lock import lock_directory
 
 
 def find_log(data_dir: Path) -> Path | None:
-    return next(iter(_existing(data_dir, LOG_NAMES.values())), None)
+    return next(iter(logs_in(data_dir).values()), None)
 
 
 def find_state(data_dir: Path) -> Path | None:

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 import gevent
@@ -37,8 +37,8 @@ from geraft.admin.command import (
     one_line,
     tls_option,
 )
+from geraft.cli.log_stores import StorageParam, store_for_node
 from geraft.errors import BootstrapRefused, ConfigError, NodeStopped, StoreOutdated
-from geraft.storage import LOG_NAMES
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
@@ -48,26 +48,10 @@ if TYPE_CHECKING:
     from geraft.simple import SnapshotRepository
     from geraft.storage.base import RaftStorage
 
-STORAGES = [*LOG_NAMES, "memory"]
 PEER_ANSWER_SECONDS = 0.5
 """Time that a starting node waits for running members to accept or reject it."""
 NODES_CHECKED_MAX = 10
 """Maximum number of nodes whose readiness is checked at the start of a process that runs many groups."""
-
-
-class StorageParam(click.Choice):  # type: ignore[type-arg]  # It is not generic in click 8.1.
-    """One of STORAGES, or a store that a plugin provides."""
-
-    def __init__(self) -> None:
-        super().__init__(STORAGES)
-
-    def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> str:
-        if value not in STORAGES:
-            from geraft.plugins import STORES, names
-
-            if value in names(STORES):
-                return str(value)
-        return str(super().convert(value, parameter, context))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,9 +81,13 @@ class MemberOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class DataOptions:
-    """The options that choose the app, and the places of its log and its snapshots."""
+    """The options that choose the app, and the places of its log and its snapshots.
+
+    is_default_app: whether the command line names no app.
+    """
 
     factory: Callable[[], Any]
+    is_default_app: bool
     storage: str
     data_dir: Path | None
     sync: str
@@ -117,7 +105,9 @@ class DataOptions:
 
     def create(self) -> tuple[RaftApp, RaftStorage]:
         """Create the app and the log store."""
-        return make_app_and_storage(self.storage, self.data_dir, self.sync, self.factory, self.snapshots)
+        return make_app_and_storage(
+            self.storage, self.data_dir, self.sync, self.factory, self.snapshots, is_default_app=self.is_default_app
+        )
 
 
 @click.command()
@@ -185,7 +175,8 @@ class DataOptions:
     type=StorageParam(),
     default="sqlite",
     show_default=True,
-    help="The log store. memory is for trials: after a restart the node can't rejoin with its id.",
+    help="The log store, which may also be that of a plugin. memory is for trials: after a restart the node can't"
+    " rejoin with its id.",
 )
 @click.option(
     "--snapshots",
@@ -359,9 +350,14 @@ def serve(
     from geraft.config import Config
     from geraft.kv import KeyValueApp
 
-    if factory is None:
-        factory = partial(KeyValueApp, snapshot_every=snapshot_every)
-    data = DataOptions(factory=factory, storage=storage, data_dir=data_dir, sync=sync, snapshots=snapshots)
+    data = DataOptions(
+        factory=factory or partial(KeyValueApp, snapshot_every=snapshot_every),
+        is_default_app=factory is None,
+        storage=storage,
+        data_dir=data_dir,
+        sync=sync,
+        snapshots=snapshots,
+    )
     config = Config.of(
         {
             "compaction_interval_seconds": compaction_interval_seconds,
@@ -525,11 +521,14 @@ def make_app_and_storage(
     sync: str,
     factory: Callable[[], Any] | None = None,
     snapshots: str = "",
+    *,
+    is_default_app: bool = False,
 ) -> tuple[RaftApp, RaftStorage]:
     """Create the app and the log store, both in data_dir or both in memory. The default app is a key-value store.
 
     snapshots: the URL of another location for the snapshots. Only a SimpleRaftApp can use it, because other apps store
     their snapshots themselves.
+    is_default_app: if True, raise Failed for the directory of another app than the key-value store.
     """
     from geraft.app import RaftApp
     from geraft.kv import KeyValueApp
@@ -542,12 +541,29 @@ def make_app_and_storage(
             f"--app created a {type(made).__name__}, which is not a ReplicatedObject, SimpleRaftApp or RaftApp"
         )
     directory = None if storage == "memory" else data_dir
+    store = MemoryStorage() if directory is None else store_for_node(storage, directory, sync)
+    if is_default_app:
+        _check_is_of_default_app(store)
     if isinstance(made, SimpleRaftApp):
         beside = MemoryRepository() if directory is None else FileRepository(directory / "snapshots")
         made = to_raft_app(made, _repository_at(snapshots) if snapshots else beside)
     elif snapshots:
         raise click.UsageError("--snapshots is for apps whose snapshots are bytes: this app stores them by itself")
-    return made, MemoryStorage() if directory is None else _durable_storage(storage, directory, sync)
+    return made, store
+
+
+def _check_is_of_default_app(store: RaftStorage) -> None:
+    """Raise Failed if another app than the key-value store has run on the store (docs/hazards.md, rule 46)."""
+    from geraft.kv import KeyValueApp
+    from geraft.storage.app_record import app_record_path, read_app_record
+
+    found = read_app_record(store.path)
+    if found is not None and found.name != KeyValueApp.__name__:
+        raise Failed(
+            f"{store.path} belongs to the app {found.name!r}, not to the key-value store. Nothing was changed: name the"
+            f" app with --app MODULE:CLASS. If this record is wrong, delete {app_record_path(store.path)}, which holds"
+            " no data"
+        )
 
 
 def _repository_at(url: str) -> SnapshotRepository:
@@ -557,29 +573,6 @@ def _repository_at(url: str) -> SnapshotRepository:
 
     made: SnapshotRepository = (find(REPOSITORIES, url.partition("://")[0]) or FsspecRepository)(url)
     return made
-
-
-def _durable_storage(storage: str, data_dir: Path, sync: str) -> RaftStorage:
-    from geraft.plugins import STORES, find, names
-    from geraft.storage import FileStorage, RocksdbStorage, SqliteStorage
-
-    logs = {**{name: f"log.{name}" for name in names(STORES)}, **LOG_NAMES}
-    for other, name in logs.items():
-        if other != storage and (data_dir / name).exists():
-            raise click.UsageError(
-                f"{data_dir} holds a log of --storage {other}: pass that option, because with a new store the node"
-                " would lose its vote and entries"
-            )
-    path = data_dir / logs[storage]
-    if storage == "sqlite":
-        return SqliteStorage(path, synchronous=cast('Literal["FULL", "NORMAL", "OFF"]', sync.upper()))
-    if sync != "full":
-        raise click.UsageError(f"--sync {sync} is for --storage sqlite: {storage} syncs every write")
-    if storage not in LOG_NAMES:
-        data_dir.mkdir(parents=True, exist_ok=True)
-        made: RaftStorage = find(STORES, storage)(path)
-        return made
-    return RocksdbStorage(path) if storage == "rocksdb" else FileStorage(path)
 
 
 class StopRequest:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from geraft.admin.command import Failed
-from geraft.cli.log import open_log_store
+from geraft.cli.log_stores import open_log_store
 from geraft.core.entries import EntryId
 from geraft.storage import LOG_NAMES, FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.testing.storage_suite import commands

@@ -161,12 +161,13 @@ def test_port_in_use_is_a_one_line_error(tmp_path: Path, geraft: Command) -> Non
 
 
 def test_state_of_another_app_is_rejected(tmp_path: Path, geraft: Command) -> None:
-    """The directory of a program with structures is served without --app."""
+    """The directory of a program with structures is served without --app. Like an older one, it has no record."""
     (address,) = free_addresses(1)
     place = str(tmp_path / "n1")
     with opened(place, Structures, id="n1", members={"n1": address}) as structures:
         structures.dict("colors")["sky"] = "blue"
         structures.node.take_snapshot()
+    Path(place, "log.db.app").unlink()
     for verb, message in (
         (["serve", "--id", "n1", "--data-dir", place], "name its app with --app MODULE:CLASS\n"),
         (["replay", place, "geraft.kv:KeyValueApp"], f"can't load the state in {place}. If it belongs to another app"),
