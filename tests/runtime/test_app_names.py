@@ -38,15 +38,20 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.parametrize("other", [Depot, Unfinished])
-def test_rule_46_declared_name_refuses_another_app(tmp_path: Path, other: type[Unfinished]) -> None:
+def test_rule_46_declared_name_refuses_another_app(
+    tmp_path: Path, other: type[Unfinished], monkeypatch: pytest.MonkeyPatch
+) -> None:
     directory = Directory(tmp_path)
     with directory.node(Shop()) as node:
         node.apply(b"")
         before = node.read(b"")
     app = other()
+    installed: list[int | None] = []
+    monkeypatch.setattr(app, "install_snapshot", installed.append)
     with pytest.raises(StorageForeign, match=r"belongs to the app 'shop'.*name='shop'.*delete .*log\.db\.app"):
         directory.node(app).start().stop()
-    assert app.value == 0 and record_in(tmp_path) == {"name": "shop", "is_declared": True}
+    assert (app.value, installed) == (0, [])
+    assert record_in(tmp_path) == {"name": "shop", "is_declared": True}
     with directory.node(Shop()) as node:
         assert node.read(b"") == before
 

@@ -13,6 +13,7 @@ from runtime_parts import QUICK, wait_until
 from geraft import Client, MemoryRepository, MemoryStorage, RaftNode, Refused, SimpleRaftApp, signals, to_raft_app
 from geraft.common.read_deadline import start_deadline
 from geraft.errors import NothingHappened, ReadTimeout, StorageCorrupt, StorageForeign
+from geraft.runtime.applying import read_gate
 from geraft.runtime.applying.read_gate import ReadGate
 from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
@@ -80,8 +81,15 @@ def cluster() -> Iterator[Cluster]:
         node.stop()
 
 
-@pytest.mark.parametrize("error", [ConnectionError("away"), Refused("no")], ids=["exception", "refusal"])
-def test_rule_45_installation_is_retried_while_reads_wait(cluster: Cluster, error: Exception) -> None:
+@pytest.mark.parametrize(
+    ("error", "is_included"),
+    [(ConnectionError("away"), False), (Refused("no"), False), (OSError("full"), True)],
+    ids=["exception", "refusal", "app of geraft"],
+)
+def test_rule_45_installation_is_retried_while_reads_wait(
+    cluster: Cluster, error: Exception, is_included: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(read_gate, "is_included_app", lambda app: is_included)
     is_mended = threading.Event()
     attempts: list[int] = []
 
