@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 """The version is defined only here; `make release VERSION=...` writes it."""
 
 
