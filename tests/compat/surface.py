@@ -69,6 +69,7 @@ DOCUMENTED = (
     "geraft.testing.pytest_plugin",
     "geraft.testing.simulation",
     "geraft.testing.storage_suite",
+    "geraft.tracing",
     "geraft.web",
     "geraft.webhook",
     "geraft_pytest",
@@ -96,6 +97,9 @@ DOCUMENTED = (
 )
 """Modules in the documentation for users."""
 
+DOCUMENTED_NAMES = ("geraft.security.secret:SecretTls",)
+"""Names in the API reference whose modules are otherwise internal."""
+
 PATHS = ("/", "/health", "/ready", "/v1/openapi.json")
 """Paths of a node's port that are not in its OpenAPI document."""
 
@@ -109,7 +113,7 @@ DB_API = (
 
 def released_names() -> set[str]:
     """Return the names of the installed release that users and plugins may import."""
-    names: set[str] = set()
+    names = set(DOCUMENTED_NAMES)
     for module in DOCUMENTED:
         try:
             found = importlib.import_module(module)
@@ -133,6 +137,7 @@ def _public(module: Any) -> Iterable[str]:
         name
         for name, value in vars(module).items()
         if not name.startswith("_")
+        and name != "TYPE_CHECKING"  # an import from typing, whose value names no module
         and not inspect.ismodule(value)
         and f"{getattr(value, '__module__', module.__name__)}.".startswith(f"{module.__name__}.")
     ]
