@@ -69,7 +69,8 @@ print(count)
         pytest.param("f8d2845", 17, marks=pytest.mark.extended),
         ("2957283", 18),
         pytest.param("5eb6709", 18, marks=pytest.mark.extended),
-        ("d450a23", 18),
+        pytest.param("d450a23", 18, marks=pytest.mark.extended),
+        ("a900b93", 18),
     ],
 )
 def test_release_loads_pickles_of_the_public_value_classes(

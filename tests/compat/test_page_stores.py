@@ -1,5 +1,5 @@
 """Nodes and workers of this release beside those of 0.3.0 and 0.4.0, whose page stores were SQLite files, and
-beside those of 0.5.0 and 0.6.0."""
+beside those of 0.5.0 to 0.7.0."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # nodes of two releases are started
 
-COMMITS = {"0.3.0": "f8d2845", "0.4.0": "2957283", "0.5.0": "5eb6709", "0.6.0": "d450a23"}
+COMMITS = {"0.3.0": "f8d2845", "0.4.0": "2957283", "0.5.0": "5eb6709", "0.6.0": "d450a23", "0.7.0": "a900b93"}
 CONSISTENCIES = {"0.3.0": ("linearizable", "stale"), "0.4.0": ("linearizable", "request", "stale")}
 PRESENT = "present"
 IDS = ("n1", "n2", "n3")
@@ -369,15 +369,16 @@ def test_files_that_a_present_node_has_yet_to_replace_cause_no_error(site: Site,
         check_format(site.nodes["n1"].store.node, str(tmp_path), name)
 
 
-@pytest.mark.parametrize(
-    ("of_node", "of_worker"),
-    [
-        pytest.param(PRESENT, "0.5.0", marks=pytest.mark.extended),
-        pytest.param("0.5.0", PRESENT, marks=pytest.mark.extended),
-        (PRESENT, "0.6.0"),
-        ("0.6.0", PRESENT),
-    ],
-)
+def pairs_with_present(*releases: str) -> list[Any]:
+    """Return each release paired with the present one, in both orders. CI runs only the pairs of the last release."""
+    return [
+        pytest.param(*pair, marks=() if release == releases[-1] else pytest.mark.extended)
+        for release in releases
+        for pair in ((PRESENT, release), (release, PRESENT))
+    ]
+
+
+@pytest.mark.parametrize(("of_node", "of_worker"), pairs_with_present("0.5.0", "0.6.0", "0.7.0"))
 def test_releases_from_0_5_0_on_share_page_files(of_node: str, of_worker: str, site: Site) -> None:
     site.members = {"n1": site.members["n1"]}
     site.start(of_node, "n1")
@@ -416,8 +417,8 @@ def test_rule_33_node_ends_the_lease_that_another_release_has_left(first: str, s
 
 
 @pytest.mark.linux  # elsewhere a worker asks its node for each query
-@pytest.mark.parametrize(("of_node", "of_worker"), [(PRESENT, "0.6.0"), ("0.6.0", PRESENT)])
-def test_0_6_0_and_this_release_share_the_lease_memory(of_node: str, of_worker: str, site: Site) -> None:
+@pytest.mark.parametrize(("of_node", "of_worker"), pairs_with_present("0.6.0", "0.7.0"))
+def test_releases_from_0_6_0_on_share_the_lease_memory(of_node: str, of_worker: str, site: Site) -> None:
     site.members = {"n1": site.members["n1"]}
     site.start(of_node, "n1")
     node, worker = site.nodes["n1"], site.attach(of_worker)

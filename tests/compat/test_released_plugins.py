@@ -17,10 +17,10 @@ from geraft.common.time_limits import VARIABLE
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RELEASES = ("614f0cd", "72b142d", "f8d2845", "2957283", "5eb6709", "d450a23")
+RELEASES = ("614f0cd", "72b142d", "f8d2845", "2957283", "5eb6709", "d450a23", "a900b93")
 PLUGINS = ("audit", "django", "flask", "jobs", "otel", "prometheus", "web")
 IN_CI = {(RELEASES[-1], "django"), (RELEASES[-1], "flask")}
-TEST_HELPERS = {"d450a23": ["tests/undurable_commits.py"]}
+TEST_HELPERS = {"d450a23": ["tests/undurable_commits.py"], "a900b93": ["tests/undurable_commits.py"]}
 """The files outside the plugins that their tests import."""
 REWORDED = "test_a_load_balancer_is_told_why_a_node_can_not_be_opened"
 """This test of 614f0cd looks for a path in a public message, which no longer contains paths."""

@@ -12,22 +12,28 @@ import tarfile
 import tomllib
 from collections.abc import Mapping
 from contextlib import closing
+from functools import cache
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from released import Export, run
 
 from geraft import FileRepository, SqliteStorage
+from geraft.backups.joints import Stamp
+from geraft.backups.location import BackupDirectory, index_in, time_in
+from geraft.backups.segments import decode_segment
 from geraft.common.versions import FEATURE_LEVEL
-from geraft.core.entries import EntryTime
+from geraft.core.entries import EntryKind, EntryTime
 from geraft.errors import ConfigError
 from geraft.frameworks.own_class import check_default_class
 from geraft.pages.files.names import FileKind, data_path, find_files
 from geraft.pages.files.roots import Root, RootRecord
 from geraft.pages.snapshots.references import split_reference
 from geraft.runtime import clock_anchor
+from geraft.runtime.commit_record import CommitRecord
 from geraft.storage import StoredState
 from geraft.storage.lease_file import FORMAT, HEADER, LeaseFile, clear_lease_file
 from geraft.storage.newcomer_mark import LearnerMark, NewcomerMark
@@ -39,6 +45,8 @@ STORES = Path(__file__).parent / "stores"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in STORES.glob("*.tar.xz"))
 COMMITS = list(tomllib.loads((STORES.parent / "releases.toml").read_text()).values())
 """The commits of the releases, from the oldest to the newest."""
+FROM_0_6_0 = [pytest.param("d450a23", marks=pytest.mark.extended), "a900b93"]
+"""The releases from 0.6.0 on, as parameters of tests. CI takes only the newest."""
 READ = """
 import json, sys
 from pathlib import Path
@@ -49,6 +57,7 @@ print(json.dumps(getattr(stored_data, f"read_{part}")(directory, held), default=
 """
 
 
+@cache
 def parts() -> list[tuple[str, str]]:
     found = []
     for release in RELEASES:
@@ -88,6 +97,11 @@ def test_all_releases_that_programs_rely_on_have_stores() -> None:
         *(part for release, part in parts() if release == "5eb6709"),
         *("variables", "caches", "learner", "own_class"),
     }
+    assert {part for release, part in parts() if release == "a900b93"} == {
+        *(part for release, part in parts() if release == "d450a23"),
+        *("declared_variables", "declared_from_start", "commit_record", "spared_snapshots"),
+        *("deferred_vote", "superseded_voter", "addresses", "backup_settings"),
+    }
 
 
 def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
@@ -99,6 +113,13 @@ def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
         for repeated in ("cluster", "groups", "models", "outcomes", "continuous_backup", "encrypted_backup")
     }
     repetitions |= {("5eb6709", repeated) for repeated in ("sql", "databases", "uploads")}
+    repetitions |= {
+        ("d450a23", repeated)  # its continuous backup is no repetition, because the segments have no joints
+        for repeated in (
+            *("cluster", "groups", "sql", "databases", "models", "outcomes", "uploads", "encrypted_backup"),
+            *("three_voters", "caches", "learner", "own_class"),
+        )
+    }
     return [pytest.mark.extended] if (release, part) in repetitions else []
 
 
@@ -155,7 +176,7 @@ def test_page_store_of_format_2_is_replaced_also_if_it_is_damaged(is_damaged: bo
     assert kinds_of_files(node) == {FileKind.ROOT, FileKind.DATA}
 
 
-@pytest.fixture(params=["5eb6709", "d450a23"])
+@pytest.fixture(params=["5eb6709", *FROM_0_6_0])
 def release_of_voter(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -226,7 +247,7 @@ def test_stored_lease_file_of_format_1_is_no_lease(voter: Path) -> None:
         LeaseFile(str(path))
 
 
-@pytest.mark.parametrize("release_of_voter", ["d450a23"])
+@pytest.mark.parametrize("release_of_voter", FROM_0_6_0)
 def test_stored_lease_file_of_format_2_is_no_lease_and_is_cleared_whole(voter: Path) -> None:
     path = voter / "log.db.lease"
     format_number, inode, token = HEADER.unpack(path.read_bytes())
@@ -239,9 +260,10 @@ def test_stored_lease_file_of_format_2_is_no_lease_and_is_cleared_whole(voter: P
     assert path.read_bytes() == bytes(36)
 
 
-def test_stored_variables_and_fills_have_the_intended_outcomes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", FROM_0_6_0)
+def test_stored_variables_and_fills_have_the_intended_outcomes(release: str, tmp_path: Path) -> None:
     """The logs are cut, so a node reaches these outcomes only with the variables and deletions of its snapshot."""
-    held = unpack("d450a23", tmp_path)
+    held = unpack(release, tmp_path)
     orders = [{"item": item, "is paid": item == "tea"} for item in ("tea", "rice", "rice")]
     assert held["variables"] == {"orders": orders, "stock": {"rice": 3}, "last number": 3, "has a banner": False}
     assert held["caches"] == {"pages": ["filled early", "filled late", "missed again"], "cleared": []}
@@ -251,10 +273,11 @@ def test_stored_variables_and_fills_have_the_intended_outcomes(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("place", ["same boot", "later boot", "other machine"])
+@pytest.mark.parametrize("release", FROM_0_6_0)
 def test_stored_clock_file_counts_the_downtime_on_its_machine(
-    place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    unpack("d450a23", tmp_path)
+    unpack(release, tmp_path)
     node = tmp_path / "structures" / "n1"
     *_, anchor_us, anchor_seconds = json.loads((node / "log.db.clock").read_text().partition(" ")[2])
     last = EntryTime(elapsed_us=1_000_000, wall_us=0)
@@ -271,9 +294,10 @@ def test_stored_clock_file_counts_the_downtime_on_its_machine(
     assert file.resumed_time(last, now_seconds, wall_us=60_000_000).elapsed_us == expected_us
 
 
-def test_stored_learner_has_its_mark_and_a_cut_log(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", FROM_0_6_0)
+def test_stored_learner_has_its_mark_and_a_cut_log(release: str, tmp_path: Path) -> None:
     """So only log.db.learner makes the node request the vote for which read_learner waits."""
-    unpack("d450a23", tmp_path)
+    unpack(release, tmp_path)
     with closing(SqliteStorage(str(tmp_path / "learner" / "n2" / "log.db"))) as storage:
         state = storage.open()
         assert state.identity is not None
@@ -283,13 +307,107 @@ def test_stored_learner_has_its_mark_and_a_cut_log(tmp_path: Path) -> None:
         assert not NewcomerMark(storage, state.identity.store_id).is_set()
 
 
-def test_stored_mark_of_an_own_class_keeps_the_default_class_out(tmp_path: Path) -> None:
-    unpack("d450a23", tmp_path)
+@pytest.mark.parametrize("release", FROM_0_6_0)
+def test_stored_mark_of_an_own_class_keeps_the_default_class_out(release: str, tmp_path: Path) -> None:
+    unpack(release, tmp_path)
     node = tmp_path / "own_class" / "n1"
     with pytest.raises(ConfigError, match="has a class of its own"):
         check_default_class(str(node))
     (node / "own-class").unlink()
     check_default_class(str(node))
+
+
+def test_stored_declared_variables_have_the_intended_outcomes(tmp_path: Path) -> None:
+    """One node reaches them only with the variables of its snapshot, and the other only with its log."""
+    held = unpack("a900b93", tmp_path)
+    tea, rice = {"item": "tea", "is paid": True}, {"item": "rice", "is paid": False}
+    assert [held["declared_variables"], held["declared_from_start"]] == [
+        {"orders": [tea, rice, rice], "stock": {"tea": 0, "rice": 3}, "has a banner": False},
+        {"orders": [tea], "stock": {"tea": 0, "rice": 5}, "has a banner": False},
+    ]
+    state = stored_state(tmp_path / "declared_variables" / "n1")
+    assert 0 < state.base.index <= state.snapshots[-1].last_entry.index < state.last_entry.index
+    assert not stored_state(tmp_path / "declared_from_start" / "n1").snapshots
+
+
+@pytest.mark.parametrize("has_marker", [True, pytest.param(False, marks=pytest.mark.extended)])
+def test_stored_marker_of_a_declaration_turns_off_the_search_for_variables(has_marker: bool, tmp_path: Path) -> None:
+    unpack("a900b93", tmp_path)
+    part = tmp_path / "declared_from_start"
+    if not has_marker:
+        (part / "n1" / "snapshots" / "declared-from-start").unlink()
+    done = run_script(READ, [part.name, str(part)], python_path=[STORES], timeout_seconds=240)
+    assert done.returncode == 0, done.stderr
+    assert ('add "call_count" to replicated_variables' in done.stderr) != has_marker
+
+
+@pytest.mark.parametrize("part", ["continuous_backup", "encrypted_backup"])
+def test_stored_segments_begin_with_a_joint_that_matches_the_previous_file(part: str, tmp_path: Path) -> None:
+    unpack("a900b93", tmp_path)
+    bucket, key_file = tmp_path / part / "bucket", str(tmp_path / part / "key") if part == "encrypted_backup" else ""
+    place, (full_backup,) = BackupDirectory(str(bucket)), bucket.glob("*.geraft")
+    (history,) = place.histories()
+    (run_index,) = place.runs(history)
+    joints, ends = [], []
+    for segment in place.segments(history, run_index):
+        joint, *batches = decode_segment(place.read(segment), history, segment.first_index, key_file)
+        assert (joint.kind, joint.first_index, len(joint.commands)) == (EntryKind.NOOP, segment.first_index - 1, 1)
+        joints.append(Stamp.of_batch(joint))
+        ends.append(Stamp.of_batch(batches[-1]))
+    assert (joints[0].entry.index, joints[0].at) == (index_in(full_backup.name), time_in(full_backup.name))
+    assert joints[1:] == ends[:-1] != []
+
+
+def test_stored_commit_record_names_the_last_entry_and_exposes_an_older_log(tmp_path: Path) -> None:
+    unpack("a900b93", tmp_path)
+    log = tmp_path / "commit_record" / "n1" / "log.db"
+
+    def load_record() -> CommitRecord:
+        with closing(SqliteStorage(str(log))) as storage:
+            record = CommitRecord(storage, lambda _: None)
+            record.load(storage.open())
+        return record
+
+    record = load_record()
+    assert (record.history.earlier_commit_index, record.lost_index) == (7, 0)
+    assert record.history.marks == ((2, 2, 1798928376831647), (3, 6, 1798928377007824))
+    shutil.copy(log.parents[1] / "older.db", log)
+    assert load_record().lost_index == 7
+
+
+STORED_FILES = {
+    "spared_snapshots": (
+        "log.db.spared",
+        {"pairs": {"own": "last"}, "snapshots": [4, 11]},
+        {"pairs": {"own": "last"}, "snapshots": [11]},
+    ),
+    "deferred_vote": (
+        "n2/log.db.deferred",
+        {"pairs": {"before": "the second machine"}, "members": 2, "learners": 1},
+        {"pairs": {"before": "the second machine"}, "members": 2, "learners": 0},
+    ),
+    "superseded_voter": (
+        "n1/log.db.superseded",
+        {"n1": "refused", "n2": {"before": "the second machine", "after": "the recovery"}},
+        {"n1": {"before": "the second machine"}, "n2": {"before": "the second machine", "after": "the recovery"}},
+    ),
+    "addresses": ("n1/log.db.addresses", {"n1.invalid:7700": [["127.0.0.1", 7700]]}, {"n1.invalid:7700": []}),
+    "backup_settings": (
+        "n1/backup-settings",
+        {"key_file": ANY, "keep_days": 30.5},
+        {"key_file": "", "keep_days": 1},
+    ),
+}
+"""For each part, a small file of 0.7.0, and what the present code finds with that file and without it."""
+
+
+@pytest.mark.extended  # CI reads each of these parts with its file
+@pytest.mark.parametrize("part", STORED_FILES)
+def test_stored_file_decides_what_a_node_finds(part: str, tmp_path: Path) -> None:
+    name, with_file, without_file = STORED_FILES[part]
+    assert unpack("a900b93", tmp_path)[part] == with_file
+    (tmp_path / part / name).unlink()
+    assert read(part, tmp_path) == without_file
 
 
 OPEN = """

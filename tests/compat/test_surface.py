@@ -145,6 +145,20 @@ def test_loss_in_the_helpers_for_plugins_or_tests_is_noticed(lost: str) -> None:
     assert differences(facts, facts - {lost}) == [lost]
 
 
+@pytest.mark.parametrize(
+    "lost",
+    [
+        "geraft.errors:ReentrantCall: is there",
+        "geraft.security.secret:SecretTls: is there",
+        "geraft.tracing:trace_with: is there",
+        "geraft_flask.uploads:path: is there",
+    ],
+)
+def test_loss_in_the_names_that_0_7_0_has_added_to_the_surface_is_noticed(lost: str) -> None:
+    facts = RELEASES["a900b93"]
+    assert differences(facts, facts - {lost}) == [lost]
+
+
 def test_a_lost_route_is_noticed() -> None:
     facts = RELEASES["614f0cd"]
     without = {fact for fact in facts if not fact.startswith("http PUT /v1/kv/{key}: ")}

@@ -177,9 +177,14 @@ def test_worker_of_0_5_0_takes_over_the_node_after_the_upgrade(release_050: Path
         second.close()
 
 
-def test_site_of_0_6_0_stays_on_its_release_after_the_upgrade(export: Export, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("commit", "release"), [pytest.param("d450a23", "0.6.0", marks=pytest.mark.extended), ("a900b93", "0.7.0")]
+)
+def test_site_from_0_6_0_on_stays_on_its_release_after_the_upgrade(
+    commit: str, release: str, export: Export, tmp_path: Path
+) -> None:
     program = f"{DJANGO}install()\nstore().node.wait_for_leader(60){FIRST_USES}"
-    assert run_upgraded(program, tmp_path, export("d450a23", "geraft", "plugins"), ROOT) == "0.6.0"
+    assert run_upgraded(program, tmp_path, export(commit, "geraft", "plugins"), ROOT) == release
 
 
 def test_present_site_opens_its_node_while_no_files_are_installed(tmp_path: Path) -> None:

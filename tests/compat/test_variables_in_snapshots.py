@@ -58,6 +58,13 @@ def test_declared_class_and_release_060_open_each_others_snapshots(tmp_path: Pat
     assert [run(*program, *arguments).strip() for program in (earlier, present, earlier)] == [b"1 1", b"2 2", b"3 3"]
 
 
+def test_release_070_finds_the_declared_variables_in_a_present_snapshot(tmp_path: Path, export: Export) -> None:
+    earlier, present = export("a900b93", "geraft"), Path(geraft.__file__).parent.parent
+    declared = SHOP.format(base='Structures, replicated_variables=["Shop.calls"]', level=6)
+    arguments = "-c", declared, tmp_path / "n1", *free_addresses(1)
+    assert [run(source, *arguments).strip() for source in (present, earlier)] == [b"1 1", b"2 2"]
+
+
 LAZY_SHOP = """
 import sys, geraft
 

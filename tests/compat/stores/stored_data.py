@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -28,7 +29,7 @@ from typing import Any
 os.environ["GERAFT_PLUGINS_OFF"] = "all"  # stored data must not depend on the installed plugins
 
 from geraft import Config, FileRepository, FileStorage, RaftHost, RaftNode, RocksdbStorage, SqliteStorage, to_raft_app
-from geraft.errors import GeraftError, MembershipPending
+from geraft.errors import BootstrapRefused, GeraftError, MembershipPending
 from geraft.kv import KeyValueApp, decode_pairs, list_pairs, put
 
 Held = dict[str, Any]
@@ -868,10 +869,250 @@ def read_own_class(directory: Path, held: Held) -> Held:
         return store.dict("stock").copy()
 
 
+# Declared variables, in snapshots and in a log without a snapshot -----------------------------------------------------
+
+
+def _fill_depot(directory: Path, *, has_snapshots: bool) -> Held:
+    import geraft.objects.declared_variables  # a release without declarations ends here
+
+    # isort: split
+    from depot import Depot
+
+    config = Config(trailing_entries=1)
+    depot = geraft.open(directory / "n1", Depot, id="n1", members={"n1": address(0)}, config=config)
+    depot.remove_banner()
+    depot.order("tea")
+    if has_snapshots:
+        _cut_log(depot.node, lambda: depot.order("rice"))
+    with suppress(GeraftError, ValueError):  # the replay must undo this call too
+        depot.order("tea")
+    depot.pay("tea")
+    return depot.content()
+
+
+def write_declared_variables(directory: Path) -> Held:
+    return _fill_depot(directory, has_snapshots=True)
+
+
+def read_declared_variables(directory: Path, held: Held) -> Held:
+    from depot import Depot
+
+    import geraft
+
+    with geraft.open(directory / "n1", Depot, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as depot:
+        return depot.content()
+
+
+def write_declared_from_start(directory: Path) -> Held:
+    return _fill_depot(directory, has_snapshots=False)
+
+
+read_declared_from_start = read_declared_variables
+
+
+# A commit record of two terms, and a copy of the log from the first term ----------------------------------------------
+
+
+def write_commit_record(directory: Path) -> Held:
+    import geraft.runtime.commit_record  # noqa: F401  # a release without log.db.commit ends here
+
+    for start in ("first", "second"):
+        with _sqlite_node(directory, "n1", bootstrap={"n1": address(0)}) as node:
+            node.apply(put(start, b"start"), TIMEOUT_SECONDS)
+            held = pairs_of(node)
+        if start == "first":
+            shutil.copy(directory / "n1" / "log.db", directory / "older.db")
+    return held
+
+
+def read_commit_record(directory: Path, held: Held) -> Held:
+    with _sqlite_node(directory, "n1", listen=ANY_ADDRESS) as node:
+        node.wait_for_leader(TIMEOUT_SECONDS)
+        return pairs_of(node)
+
+
+# A snapshot of another log, in a repository from which the node can't move it -----------------------------------------
+
+
+def _bucket_node(directory: Path, log_name: str, **options: Any) -> RaftNode:
+    repository = FileRepository(str(directory / "bucket"))
+    repository.local_directory = ""  # as for a bucket
+    storage = SqliteStorage(str(directory / log_name))
+    return RaftNode(to_raft_app(KeyValueApp(), repository), storage, id="n1", **options)
+
+
+def _bucket_content(node: RaftNode, directory: Path) -> Held:
+    return {"pairs": pairs_of(node), "snapshots": FileRepository(str(directory / "bucket")).indexes()}
+
+
+def write_spared_snapshots(directory: Path) -> Held:
+    import geraft.storage.spared_snapshots  # noqa: F401  # a release without log.db.spared ends here
+
+    with _bucket_node(directory, "log.db", bootstrap={"n1": address(0)}) as node:
+        for number in range(5):  # a snapshot beyond the end of the log would keep the node from starting
+            node.apply(put("own", b"%d" % number), TIMEOUT_SECONDS)
+    with _bucket_node(directory, "other.db", bootstrap={"n1": address(0)}) as node:
+        node.apply(put("foreign", b""), TIMEOUT_SECONDS)
+        node.take_snapshot()
+    for path in list(directory.glob("other.db*")):
+        path.unlink()
+    node = _bucket_node(directory, "log.db").start()
+    node.apply(put("own", b"last"), TIMEOUT_SECONDS)
+    node.take_snapshot()  # from now on, only the list protects the foreign snapshot
+    return _bucket_content(node, directory)
+
+
+def read_spared_snapshots(directory: Path, held: Held) -> Held:
+    with _bucket_node(directory, "log.db", listen=ANY_ADDRESS) as node:
+        node.wait_for_leader(TIMEOUT_SECONDS)
+        return _bucket_content(node, directory)
+
+
+# The second of three machines, which waits for its vote, and the voter that its recovery has superseded ---------------
+
+
+def _machine(directory: Path, id: str, **options: Any) -> RaftNode:
+    """Return a node with the cluster's secret, which admits a machine that the list of the voter lacks."""
+    return _sqlite_node(directory, id, secret=(directory / "secret").read_text(), **options)
+
+
+def _start_two_of_three(directory: Path) -> tuple[RaftNode, RaftNode]:
+    import geraft.runtime.startup.vote_deferral  # noqa: F401  # a release that defers no vote ends here
+    from geraft.security.secret import new_secret
+
+    (directory / "secret").write_text(new_secret())
+    voter = _machine(directory, "n1", bootstrap={"n1": address(0)}).start()
+    voter.apply(put("before", b"the second machine"), TIMEOUT_SECONDS)
+    learner = _machine(directory, "n2", bootstrap=VOTERS).start()
+    wait_until(lambda: learner.status().vote_error and not learner.status().not_ready_reason)
+    return voter, learner
+
+
+def _roles(node: RaftNode) -> Held:
+    info = node.cluster_info()
+    return {"pairs": pairs_of(node), "members": len(info.members), "learners": len(info.learners)}
+
+
+def write_deferred_vote(directory: Path) -> Held:
+    _, learner = _start_two_of_three(directory)
+    return _roles(learner)
+
+
+def read_deferred_vote(directory: Path, held: Held) -> Held:
+    """Start the learner without its member list, and wait until it has either deferred its vote or obtained it."""
+    from geraft.runtime.startup.vote_deferral import NO_PARTNER
+    from geraft.testing.cluster import free_addresses
+
+    first, second = free_addresses(2)
+    dial = {address(0): first, address(1): second}
+    with (
+        _machine(directory, "n1", listen=first, dial=dial) as voter,
+        _machine(directory, "n2", listen=second, dial=dial) as learner,
+    ):
+        voter.wait_for_leader(TIMEOUT_SECONDS)
+        wait_until(lambda: NO_PARTNER in learner.status().vote_error or not voter.cluster_info().learners)
+        return _roles(learner)
+
+
+def _state_unless_refused(directory: Path, id: str, **options: Any) -> Held | str:
+    try:
+        with _machine(directory, id, **options) as node:
+            node.wait_for_leader(TIMEOUT_SECONDS)
+            return pairs_of(node)
+    except BootstrapRefused:
+        return "refused"
+
+
+def write_superseded_voter(directory: Path) -> Held:
+    voter, learner = _start_two_of_three(directory)
+    from geraft.recovery import recover
+
+    voter.stop()
+    learner.stop()
+    recover(SqliteStorage(str(directory / "n2" / "log.db")))
+    recovered = _machine(directory, "n2", bootstrap=VOTERS).start()
+    recovered.apply(put("after", b"the recovery"), TIMEOUT_SECONDS)
+    return {"n1": _state_unless_refused(directory, "n1", bootstrap={"n1": address(0)}), "n2": pairs_of(recovered)}
+
+
+def read_superseded_voter(directory: Path, held: Held) -> Held:
+    """Start one node at a time, so that only the mark can stop n1."""
+    from geraft.testing.cluster import free_addresses
+
+    dial = dict(zip(VOTERS.values(), free_addresses(len(VOTERS)), strict=True))
+    return {id: _state_unless_refused(directory, id, listen=dial[VOTERS[id]], dial=dial) for id in held}
+
+
+# The last known address of a host name --------------------------------------------------------------------------------
+
+HOST_NAME = "n1.invalid"
+NAMED_ADDRESS = address(0).replace("127.0.0.1", HOST_NAME)
+
+
+def _replace_name_server(ip: str | None) -> None:
+    """Let this process resolve HOST_NAME to the address. With None, its lookups fail."""
+    getaddrinfo = socket.getaddrinfo
+
+    def look_up(host: str, *arguments: Any, **options: Any) -> Any:
+        if host == HOST_NAME and ip is None:
+            raise socket.gaierror(socket.EAI_AGAIN, "the name server is down")
+        return getaddrinfo(ip if host == HOST_NAME else host, *arguments, **options)
+
+    socket.getaddrinfo = look_up
+
+
+def write_addresses(directory: Path) -> Held:
+    import geraft.transport.protocol.address_file  # noqa: F401  # a release without log.db.addresses ends here
+
+    _replace_name_server("127.0.0.1")
+    _sqlite_node(directory, "n1", bootstrap={"n1": NAMED_ADDRESS}, insecure=True).start()
+    wait_until((directory / "n1" / "log.db.addresses").exists)
+    return {NAMED_ADDRESS: [["127.0.0.1", 7700]]}
+
+
+def read_addresses(directory: Path, held: Held) -> Held:
+    from geraft.transport.protocol.resolver import host_name
+
+    _replace_name_server(None)
+    with _sqlite_node(directory, "n1", listen=ANY_ADDRESS, insecure=True):
+        return {NAMED_ADDRESS: host_name(NAMED_ADDRESS).places}
+
+
+# The settings of a site's backup, for programs that have only a URL ---------------------------------------------------
+
+
+def write_backup_settings(directory: Path) -> Held:
+    from flask import Flask
+    from geraft_flask import Geraft
+
+    import geraft.settings.backup_record  # noqa: F401  # a release without the file backup-settings ends here
+
+    (directory / "key").write_text(KEY + "\n")
+    held = {"key_file": str(directory / "key"), "keep_days": 30.5}
+    app = Flask("site")
+    app.config.update(SECRET_KEY=KEY, GERAFT_DIRECTORY=str(directory / "n1"))
+    app.config.update({f"GERAFT_BACKUP_{name.upper()}": value for name, value in held.items()})
+    app.config.update(GERAFT_BACKUP_URL="memory://bucket")
+    Geraft(app).object.dict("stock")["tea"] = 5
+    return held
+
+
+def read_backup_settings(directory: Path, held: Held) -> Held:
+    """Return the backup settings of a program that has no key file, and a shorter retention."""
+    from geraft import ContinuousBackup
+    from geraft.settings.backup_record import with_recorded_settings
+
+    os.environ["GERAFT_BACKUP_KEEP_DAYS"] = "1"
+    backup = with_recorded_settings(str(directory / "n1"), ContinuousBackup("memory://bucket", keep_days=1))
+    return {"key_file": backup.key_file, "keep_days": backup.keep_days}
+
+
 PARTS = (
     *("cluster", "groups", "structures", "sql", "objects", "databases", "models"),
     *("outcomes", "uploads", "continuous_backup", "encrypted_backup", "three_voters"),
     *("variables", "caches", "learner", "own_class"),
+    *("declared_variables", "declared_from_start", "commit_record", "spared_snapshots"),
+    *("deferred_vote", "superseded_voter", "addresses", "backup_settings"),
 )
 
 
