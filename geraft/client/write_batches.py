@@ -26,12 +26,12 @@ def check_command(command: bytes) -> None:
 def split_into_batches(commands: Iterable[bytes], bytes_max: int) -> list[list[bytes]]:
     """Split the commands into batches. Raises ConfigError or CommandTooLarge if any command is invalid."""
     portions: list[list[bytes]] = []
-    size_bytes = BATCH_BYTES_MAX
+    size_bytes = 0
     for command in commands:
         check_command(command)
         check_message_size(command, bytes_max)
         size_bytes += len(command)
-        if size_bytes > BATCH_BYTES_MAX or len(portions[-1]) >= BATCH_COMMANDS_MAX:
+        if not portions or size_bytes > BATCH_BYTES_MAX or len(portions[-1]) >= BATCH_COMMANDS_MAX:
             portions.append([])
             size_bytes = len(command)
         portions[-1].append(command)

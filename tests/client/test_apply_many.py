@@ -72,3 +72,7 @@ def test_apply_many_rejects_invalid_commands_before_any_write() -> None:
                 node.apply_many(wrong)  # type: ignore[arg-type]
         assert node.apply_many([]) == [] and node.apply_many(iter([b"a"]), 60.0) == [b"A"]
         assert node.read(b"", timeout_seconds=60.0) == b"a"
+
+
+def test_first_command_may_be_empty() -> None:
+    assert many.split_into_batches([b"", b"a"], 100) == [[b"", b"a"]]
