@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from geraft.errors import (
-    ConfigError,
-)
+from geraft.calls.outage_log import OutageLog
+from geraft.errors import ConfigError, NoLeader, Unreachable
 from geraft.names import checked_addresses, is_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
@@ -55,6 +54,7 @@ class ClusterView:
         self.unreachable_since: dict[str, float] = {}
         self.full_until: dict[str, float] = {}
         """For each server that has reached its limit of clients, the time until which it is avoided."""
+        self.outage_log = OutageLog("client")
         self._names = NameKeeper(logs_unknown=False)
         self._names.keep(self._seeds)
 
@@ -91,6 +91,8 @@ class ClusterView:
             if not leader and self.leader == address:
                 self.leader = ""  # the server has stepped down, and reports no other leader
             if leader and leader not in self.unreachable_since:
+                if leader != self.leader:
+                    self.outage_log.outage = None
                 self.leader = leader
                 self._leader_term = answer.term
                 self.has_found_leader = True
@@ -129,6 +131,11 @@ class ClusterView:
         """Record that the server is unreachable for a probe. Unlike `note_unreachable`, keep the presumed leader."""
         with sections.exclusive, self._lock:
             self.unreachable_since.setdefault(address, monotonic())
+
+    def note_retry(self, error: BaseException) -> None:
+        """Record that a call waits on after this error. Only an error that shows the lack of a leader counts."""
+        if isinstance(error, NoLeader) or (isinstance(error, Unreachable) and error.is_of_all_servers):
+            self.outage_log.note_wait(error.__str__)
 
     def note_full(self, address: str) -> None:
         """Record that the server has reached its limit of clients."""

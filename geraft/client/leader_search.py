@@ -183,6 +183,7 @@ class LeaderSearch:
         """Probe like `probe`, but wait until the deadline for servers that may only be slow."""
         probe = self.probe(deadline)
         while probe.may_get_answer and monotonic() + RETRY_SECONDS < deadline:
+            self._view.note_retry(probe.no_answer_error())
             sleep(RETRY_SECONDS)
             later = self.probe(deadline)
             if later.answers or later.complete:  # otherwise the earlier probe has the better reasons

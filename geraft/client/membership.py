@@ -88,6 +88,7 @@ class AdminSender:
                     raise _final(error, uncertain) from None  # the new leader would hand over again
                 if address:
                     self._note_unavailable(address, error)
+                    self._gateway.view.note_retry(error)
                     self._pause_before(admin_request, _pause(attempt), error, uncertain)
                 else:
                     raise _final(error, uncertain) from None

@@ -5,9 +5,12 @@ Without a majority each request would hold a worker for its whole time limit, an
 
 from __future__ import annotations
 
+from functools import partial
+
 from geraft.calls.web_requests import is_in_request
-from geraft.client.route import RouteSlot
-from geraft.errors import NoLeader
+from geraft.client.route import Route, RouteSlot
+from geraft.common.time_limits import time_limits
+from geraft.errors import GeraftError, NoLeader
 from geraft.threads.waiters import sleep
 
 ELECTION_SECONDS = 3.0
@@ -39,6 +42,7 @@ def wait_out_outage(slot: RouteSlot, timeout_seconds: float) -> float:
         return timeout_seconds
     waited_seconds = 0.0
     while (seconds := slot.route.leaderless_seconds()) >= ELECTION_SECONDS:
+        slot.route.outage_log.note_wait(partial(_explanation, slot.route))
         if max(seconds, waited_seconds + POLL_SECONDS) >= timeout_seconds:
             sleep(FAILURE_PAUSE_SECONDS)
             raise LongWithoutLeader(
@@ -49,3 +53,11 @@ def wait_out_outage(slot: RouteSlot, timeout_seconds: float) -> float:
         sleep(POLL_SECONDS)
         waited_seconds += POLL_SECONDS
     return timeout_seconds - waited_seconds
+
+
+def _explanation(route: Route) -> str:
+    """Return why the node of this machine has no leader."""
+    try:
+        return route.status(time_limits.client_home_leader_seconds).explanation
+    except GeraftError as error:
+        return f"no leader: {error}"

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from geraft import tracing
+from geraft.calls.outage_log import OutageLog
 from geraft.calls.requests import (
     LOCAL_CONSISTENCIES,
     READ_KINDS,
@@ -100,6 +101,10 @@ class RemoteRoute(Route):
     @property
     def command_bytes_max(self) -> int:
         return self._message_bytes_max
+
+    @property
+    def outage_log(self) -> OutageLog:
+        return self.gateway.view.outage_log
 
     def check(self) -> None:
         self.gateway.connections.check()
@@ -235,7 +240,10 @@ class RemoteRoute(Route):
             if self.explain is not None and isinstance(error, Unreachable):
                 self.explain(error)
             raise
-        gateway.view.note_reached(asked)
+        view = gateway.view
+        view.note_reached(asked)
+        if view.outage_log.outage is not None and consistency not in LOCAL_CONSISTENCIES:
+            view.outage_log.outage = None
         return value
 
     def _exchange(self, connection: ServerConnection, direct: bool, call: Call, until: float) -> Any:
@@ -279,6 +287,7 @@ class RemoteRoute(Route):
     def may_retry(self, error: BaseException) -> bool:
         if not isinstance(error, NothingHappened) or isinstance(error, NodeForked | DiskFull):
             return False
+        self.gateway.view.note_retry(error)
         is_final = isinstance(error, WrongCluster) and error.is_final
         return not (is_final or self.gateway.connections.is_closed or interpreter_is_ending())
 
@@ -488,7 +497,8 @@ class RemoteRoute(Route):
         def ask(seconds: float) -> str:
             leader_id = RemoteRoute.cluster_info(self, seconds).leader_id
             if not leader_id:
-                raise NoLeader("no leader is known")
+                silent = ", ".join(sorted(self.gateway.view.unreachable_since.copy()))
+                raise NoLeader(f"no leader is known{silent and f' (no answer from {silent})'}")
             return leader_id
 
         return self._repeat(timeout_seconds, ask)

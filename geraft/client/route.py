@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from geraft.errors import GeraftError, NodeStopped
 
 if TYPE_CHECKING:
+    from geraft.calls.outage_log import OutageLog
     from geraft.calls.requests import AdminRequest, Call, CallKind, Consistency, SessionWrite
     from geraft.feeds.items import FeedPage, FeedRequest
     from geraft.runtime.reports.measurements import Measurements
@@ -43,6 +44,11 @@ class Route(ABC):
     @abstractmethod
     def command_bytes_max(self) -> int:
         """Size of the largest command."""
+
+    @property
+    @abstractmethod
+    def outage_log(self) -> OutageLog:
+        """The log of the calls that wait for a leader on this route."""
 
     @abstractmethod
     def check(self) -> None:
@@ -85,7 +91,10 @@ class Route(ABC):
 
     @abstractmethod
     def may_retry(self, error: BaseException) -> bool:
-        """Return whether the error means that nothing happened, and that another attempt on this route may succeed."""
+        """Return whether the error means that nothing happened, and that another attempt on this route may succeed.
+
+        Call this only for a call that is to wait, because the route may report the error to its outage_log.
+        """
 
     # Reads
 

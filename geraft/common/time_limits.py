@@ -22,6 +22,8 @@ class TimeLimits:
 
     call_seconds: float = 5.0
     """Default time limit of a call."""
+    call_report_seconds: float = 10.0
+    """How long calls wait for a cluster without a leader before the reason is logged."""
     call_database_seconds: float = 10.0
     """Time limit of a database's call that carries no pages. It is long enough to wait out an election, a takeover of
     the node by another process, or the commit of a large transaction."""

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from geraft import tracing
+from geraft.calls.outage_log import OutageLog
 from geraft.calls.requests import (
     ANSWER_GRACE_SECONDS,
     AdminRequest,
@@ -70,6 +71,10 @@ class LocalRoute(Route):
     @property
     def command_bytes_max(self) -> int:
         return self._tuner.config.largest_command_bytes
+
+    @property
+    def outage_log(self) -> OutageLog:
+        return self._runtime.parts.calls.outage_log
 
     def check(self) -> None:
         if self._applier.inside:
