@@ -8,6 +8,7 @@ waiting_writes.py  the hooks that send the waiting fills of a web request before
 pending.py      the calls of `later` for which a stop waits
 shared_signals.py  the signals that a node passes to the other processes of its directory
 outage_log.py   the warning that explains why calls wait for a cluster without a leader
+timeouts.py     errors of timeouts, whose message names the caller's own time limit
 fresh_reads.py  reads that may be stale, but only up to a maximum age
 readiness_read.py  the current read of a readiness probe, whose result the probes share
 """

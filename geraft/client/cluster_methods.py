@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, TypeVar
 
 from geraft.calls.fresh_reads import FreshReads
 from geraft.calls.membership import MembershipMethods
@@ -20,6 +20,7 @@ from geraft.calls.requests import (
     check_index,
     checked_consistency,
 )
+from geraft.calls.timeouts import name_limit, name_limit_in
 from geraft.calls.web_requests import is_in_request
 from geraft.client.outages import wait_out_outage
 from geraft.client.remote_route import RemoteRoute
@@ -37,6 +38,8 @@ from geraft.runtime.reports.status import ClusterInfo, NodeStatus
 from geraft.threads.native import monotonic
 from geraft.threads.per_process import ProcessBound, ProcessLocal
 from geraft.threads.waiters import check_timeout
+
+T = TypeVar("T")
 
 ELECTION_SECONDS = DefaultSeconds(10.0)
 """Default time limit of wait_for_leader."""
@@ -123,15 +126,18 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         else:
             check_timeout(timeout_seconds)
         slot = self._slots.made() or self._slot()
-        if wait_for_leader:
-            timeout_seconds = wait_out_outage(slot, timeout_seconds)
-        if is_in_request():
-            return _write_in_request(slot, kind, command, timeout_seconds, wait_for_leader)
-        route = slot.route
-        try:  # inlined slot.call, which saves two stack frames
-            return route.write(kind, command, timeout_seconds, wait_for_leader)
-        except NodeStopped as error:
-            return slot.replacement(route, error).write(kind, command, timeout_seconds, wait_for_leader)
+        seconds = wait_out_outage(slot, timeout_seconds) if wait_for_leader else timeout_seconds
+        try:
+            if is_in_request():
+                return _write_in_request(slot, kind, command, seconds, wait_for_leader)
+            route = slot.route
+            try:  # inlined slot.call, which saves two stack frames
+                return route.write(kind, command, seconds, wait_for_leader)
+            except NodeStopped as error:
+                return slot.replacement(route, error).write(kind, command, seconds, wait_for_leader)
+        except GeraftError as error:
+            name_limit(error, timeout_seconds)
+            raise
 
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
         """Write many commands at once. A thousand commands take little longer than one.
@@ -142,13 +148,14 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         for the timeout. Raises NodeStopped if the node does not run. If the method raises CommandTooLarge or
         ConfigError, nothing was written.
         """
-        seconds, slot = self._seconds(timeout_seconds), self._slot()
+        limit_seconds, slot = self._seconds(timeout_seconds), self._slot()
         batches = split_into_batches(commands, slot.route.command_bytes_max)
         try:
-            seconds = wait_out_outage(slot, seconds)
+            seconds = wait_out_outage(slot, limit_seconds)
         except NoLeader as error:
             return [error for batch in batches for _ in batch]
-        return record_write(lambda: slot.call(lambda route: route.write_many(batches, seconds)), is_batch=True)
+        answers = record_write(lambda: slot.call(lambda route: route.write_many(batches, seconds)), is_batch=True)
+        return name_limit_in(answers, limit_seconds)
 
     def session(self) -> Session:
         """Return a session, whose writes are applied exactly once. Sends no messages yet."""
@@ -198,6 +205,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             seconds = self._timeout_seconds
         else:
             check_timeout(seconds := timeout_seconds)
+        limit_seconds = seconds
         if max_age_seconds is not None:
             min_index, seconds = self._fresh_reads.begin(
                 max_age_seconds, consistency, min_index, seconds, self.read_index
@@ -209,10 +217,14 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             if wait_for_leader and level not in LOCAL_CONSISTENCIES:
                 seconds = wait_out_outage(slot, seconds)
             route = slot.route
-            try:  # as in _write
-                return route.read(request, level, min_index, seconds, wait_for_leader)
-            except NodeStopped as error:
-                return slot.replacement(route, error).read(request, level, min_index, seconds, wait_for_leader)
+            try:
+                try:  # as in _write
+                    return route.read(request, level, min_index, seconds, wait_for_leader)
+                except NodeStopped as error:
+                    return slot.replacement(route, error).read(request, level, min_index, seconds, wait_for_leader)
+            except GeraftError as error:
+                name_limit(error, limit_seconds)
+                raise
         if read_from:
             check_read_from(read_from)
         if address:
@@ -220,9 +232,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
                 raise ConfigError('address requires consistency="stale", because other reads depend on the leader')
             address = checked_address(address)
         spreads = read_from == "any"
-        answer: bytes = self._remote().ask(
-            CallKind.READ, request, level, min_index, seconds, wait_for_leader, address, spreads
-        )
+        ask = partial(self._remote().ask, CallKind.READ, request, level, min_index, seconds, wait_for_leader)
+        answer: bytes = _within(limit_seconds, ask, address, spreads)
         return answer
 
     def read_everywhere(self, request: bytes, timeout_seconds: float = 1.0) -> dict[str, bytes | GeraftError]:
@@ -233,7 +244,9 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         if not isinstance(request, bytes):
             raise ConfigError(f"a request must be bytes, not {type(request).__name__}")
         seconds = self._seconds(timeout_seconds)
-        return self._slot().call(lambda route: route.read_everywhere(request, seconds))
+        answers = self._slot().call(lambda route: route.read_everywhere(request, seconds))
+        name_limit_in(list(answers.values()), seconds)
+        return answers
 
     def read_index(self, timeout_seconds: float | None = None) -> int:
         """Return a log index that covers every write acknowledged before this call (ReadIndex, Raft dissertation 6.4).
@@ -242,9 +255,9 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         it. read_index() costs as much as a read with the default consistency, "linearizable", and raises the same
         errors.
         """
-        seconds = self._seconds(timeout_seconds)
-        seconds = wait_out_outage(self._slot(), seconds)
-        return self._slot().call(lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, seconds))
+        limit_seconds, slot = self._seconds(timeout_seconds), self._slot()
+        seconds = wait_out_outage(slot, limit_seconds)
+        return _within(limit_seconds, slot.call, lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, seconds))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None, *, address: str = "") -> int:
         """Block until the node has applied the log entry at `index`, and return the node's last applied index.
@@ -257,9 +270,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         seconds = self._seconds(timeout_seconds)
         if address:
             at = checked_address(address)
-            applied: int = self._remote().ask(CallKind.INDEX, b"", Consistency.REACHED, index, seconds, address=at)
+            ask = partial(self._remote().ask, CallKind.INDEX, b"", Consistency.REACHED, index, seconds, address=at)
+            applied: int = _within(seconds, ask)
             return applied
-        return self._slot().call(lambda route: route.ask_index(Consistency.REACHED, index, seconds))
+        return _within(seconds, self._slot().call, lambda route: route.ask_index(Consistency.REACHED, index, seconds))
 
     # Feeds
 
@@ -325,7 +339,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             raise ConfigError("a shared feed belongs to no node: pass shared or store_id, not both")
         of_node = self.is_node and not shared and not store_id
         seconds = self._seconds(timeout_seconds)
-        self.ask_feed(drop_request(name, store_id=store_id, of_node=of_node, timeout_seconds=seconds))
+        _within(seconds, self.ask_feed, drop_request(name, store_id=store_id, of_node=of_node, timeout_seconds=seconds))
 
     def ask_feed(self, ask: FeedRequest, *, address: str = "") -> FeedPage:
         """Return the next batch of items for a Feed. With `address`, ask the node at that address. For internal use."""
@@ -399,6 +413,15 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         check_timeout(timeout_seconds)
         deadline = monotonic() + timeout_seconds
         self._slot().call(lambda route: route.administer(MembershipRequest(change, deadline)))
+
+
+def _within(limit_seconds: float, call: Callable[..., T], *arguments: Any) -> T:
+    """Return call(*arguments). If the call times out, its error names the caller's time limit."""
+    try:
+        return call(*arguments)
+    except GeraftError as error:
+        name_limit(error, limit_seconds)
+        raise
 
 
 def _write_in_request(slot: RouteSlot, kind: CallKind, command: bytes, seconds: float, wait_for_leader: bool) -> Any:
@@ -480,13 +503,13 @@ class Session:
 
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
         """Write many commands at once, each exactly once. Returns the reply or the exception of each, in order."""
-        seconds = self._node._seconds(timeout_seconds)
+        limit_seconds = self._node._seconds(timeout_seconds)
         session = self._session
         slot = session.slot
         batches = split_into_batches(commands, slot.route.command_bytes_max)
         slot.call(lambda route: route.check())
         try:
-            seconds = wait_out_outage(slot, seconds)
+            seconds = wait_out_outage(slot, limit_seconds)
         except NoLeader as error:
             return [error for batch in batches for _ in batch]
         deadline = monotonic() + seconds
@@ -494,18 +517,22 @@ class Session:
         for batch in batches:
             write = partial(session.write_all, CallKind.APPLY, batch, deadline, slot.attempt_all)
             answers += record_write(write, is_batch=True)
-        return answers
+        return name_limit_in(answers, limit_seconds)
 
     def _write(self, kind: CallKind, command: bytes, timeout_seconds: float | None) -> Any:
         if type(command) is not bytes:
             check_command(command)
-        seconds = self._node._seconds(timeout_seconds)
+        limit_seconds = self._node._seconds(timeout_seconds)
         session = self._session
         session.slot.route.check_message(command)
-        seconds = wait_out_outage(session.slot, seconds)
-        if is_in_request():
-            return record_write(partial(session.write, kind, command, monotonic() + seconds))
-        return session.write(kind, command, monotonic() + seconds)
+        seconds = wait_out_outage(session.slot, limit_seconds)
+        try:
+            if is_in_request():
+                return record_write(partial(session.write, kind, command, monotonic() + seconds))
+            return session.write(kind, command, monotonic() + seconds)
+        except GeraftError as error:
+            name_limit(error, limit_seconds)
+            raise
 
     @property
     def _session(self) -> _SlotSession:

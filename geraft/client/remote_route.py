@@ -22,6 +22,7 @@ from geraft.calls.requests import (
     check_message_size,
     timeout_in_ms,
 )
+from geraft.calls.timeouts import timeout_error
 from geraft.client.binding import Metadata, OtherIncarnation
 from geraft.client.gateway import Gateway
 from geraft.client.membership import AdminSender
@@ -533,8 +534,10 @@ class RemoteRoute(Route):
 
 def _timed_out(kind: CallKind, asked: str) -> GeraftError:
     if kind in READ_KINDS:
-        return ReadTimeout(f"{asked} did not answer the read in time")
-    return OutcomeUnknown(f"{asked} did not answer in time: the write may have happened, or may still happen")
+        return timeout_error(ReadTimeout, f"{asked} did not answer the read")
+    return timeout_error(
+        OutcomeUnknown, f"{asked} did not answer", ": the write may have happened, or may still happen"
+    )
 
 
 def _members(records: Iterable[pb.Member]) -> tuple[Member, ...]:

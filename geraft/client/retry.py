@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import tenacity
 
+from geraft.calls.timeouts import name_deadline
 from geraft.common.time_limits import time_limits
 from geraft.errors import (
     AccessDenied,
@@ -41,11 +42,13 @@ def retry_until(deadline: float, attempt: Callable[[], T], may_retry: Callable[[
     """Call attempt() until it succeeds, or raises an error that may_retry rejects; stop near the deadline.
 
     Raises the error of the last attempt. If any attempt ended with OutcomeUnknown, raises OutcomeUnknown instead,
-    because a later attempt can't prove that nothing happened.
+    because a later attempt can't prove that nothing happened. A timeout names the limit of a Deadline, and never
+    the limit of its attempt.
     """
     try:
         return attempt()
     except BaseException as error:
+        name_deadline(error, deadline)
         if not may_retry(error) or monotonic() >= deadline - RETRY_SECONDS:
             raise
         first = error
@@ -53,6 +56,7 @@ def retry_until(deadline: float, attempt: Callable[[], T], may_retry: Callable[[
 
     def may_go_on(error: BaseException) -> bool:
         nonlocal unknown
+        name_deadline(error, deadline)
         if isinstance(error, OutcomeUnknown):
             unknown = error
         return may_retry(error)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from geraft.calls.requests import Call, CallKind, SessionWrite
+from geraft.calls.timeouts import timeout_error
 from geraft.client.retry import RETRY_SECONDS_MAX, AttemptTime, retry_until
 from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, NodeStopped, OutcomeUnknown, ProposalDropped, ReentrantCall, SessionExpired
@@ -237,7 +238,7 @@ class WriteSession:
             seconds = min(deadline - monotonic(), LOOK_SECONDS)
             if not waiter.wait(seconds):
                 if monotonic() >= deadline:
-                    raise ProposalDropped("no session was opened in time")
+                    raise timeout_error(ProposalDropped, "no session was opened")
             elif waiter.error is not None:
                 raise waiter.error
 

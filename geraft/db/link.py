@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Any, Literal, NamedTuple
 
 from geraft.calls.requests import CallKind, SessionWrite
+from geraft.calls.timeouts import name_limit
 from geraft.calls.web_requests import present_request
 from geraft.client.outages import wait_out_outage
 from geraft.client.retry import retry_until
@@ -217,6 +218,9 @@ class DatabaseLink:
         try:
             answer = self.node.read(encode_request(Kind.QUERY, self.name, token), timeout_seconds=seconds, **options)
             return self._take(answer)
+        except ReadTimeout as error:
+            name_limit(error, None)  # the query is only one step of a statement or a readiness probe
+            raise
         except (ReadFailed, ValueError) as error:
             raise_interrupt(error)
             raise sqlite3.NotSupportedError(

@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, Call, CallKind, Consistency, SessionWrite
+from geraft.calls.timeouts import timeout_error
 from geraft.client.client import Client
 from geraft.client.outages import ELECTION_SECONDS
 from geraft.client.remote_route import RemoteRoute
@@ -262,7 +263,7 @@ class DirectoryRoute(AttachedRoute):
             return self._read_over_stream(read, wait_for_leader=wait_for_leader)
         try:
             if read.is_overdue():
-                raise ReadTimeout(f"node {self._id} did not answer the read in time")
+                raise timeout_error(ReadTimeout, f"node {self._id} did not answer the read")
             return self._read_over_stream(read, wait_for_leader=wait_for_leader)
         except ReadTimeout:
             late_answer = direct.answer()

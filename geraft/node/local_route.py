@@ -19,6 +19,7 @@ from geraft.calls.requests import (
     SessionWrite,
     check_message_size,
 )
+from geraft.calls.timeouts import timeout_error
 from geraft.client.client import Client
 from geraft.client.route import Route
 from geraft.client.write_batches import collect_answers
@@ -103,7 +104,7 @@ class LocalRoute(Route):
                 "the write is queued, but can't be answered while its caller blocks the gevent hub: do not repeat it,"
                 " and install a signal handler with gevent.signal_handler"
             )
-        return call.result(timeout_seconds, partial(self._write_timed_out, timeout_seconds))
+        return call.result(timeout_seconds, self._write_timed_out)
 
     def write_many(self, batches: list[list[bytes]], timeout_seconds: float) -> list[Any]:
         self.check()
@@ -122,7 +123,7 @@ class LocalRoute(Route):
         if tracing.tracer is not None:
             return self._trace(call, seconds)
         self._put(call)
-        return call.result(seconds, partial(self._write_timed_out, seconds))
+        return call.result(seconds, self._write_timed_out)
 
     def submit_at_home(self, call: Call) -> None:
         self._put(call)
@@ -130,7 +131,7 @@ class LocalRoute(Route):
     def attempt_all(self, calls: list[Call]) -> list[Any]:
         self._inline_reads.check_app_can_run(None, only_as_leader=True)
         self.has_written = True
-        timed_out = partial(self._write_timed_out, max(calls[0].deadline - monotonic(), 0.0))
+        timed_out = self._write_timed_out
         with ExitStack() as spans:
             for number, call in enumerate(calls):
                 if tracing.tracer is not None:
@@ -151,12 +152,10 @@ class LocalRoute(Route):
         """Submit a write and trace it."""
         with tracing.follow(call):
             self._put(call)
-            return call.result(timeout_seconds, partial(self._write_timed_out, timeout_seconds))
+            return call.result(timeout_seconds, self._write_timed_out)
 
-    def _write_timed_out(self, timeout_seconds: float) -> BaseException:
-        return OutcomeUnknown(
-            f"no answer within {timeout_seconds} s; the write may still happen ({self._explanation()})"
-        )
+    def _write_timed_out(self) -> BaseException:
+        return timeout_error(OutcomeUnknown, "no answer", f"; the write may still happen ({self._explanation()})")
 
     # Reads
 
@@ -183,7 +182,7 @@ class LocalRoute(Route):
             min_index=min_index,
         )
         (local_reads.submit if type(call) is InlineRead else self._put)(call)
-        answer = call.result(timeout_seconds, partial(self._read_timed_out, timeout_seconds, min_index))
+        answer = call.result(timeout_seconds, partial(self._read_timed_out, min_index))
         return local_reads.read(request) if answer is None else answer
 
     def read_everywhere(self, request: bytes, timeout_seconds: float) -> dict[str, bytes | GeraftError]:
@@ -196,14 +195,14 @@ class LocalRoute(Route):
         deadline = monotonic() + timeout_seconds
         call = Call(CallKind.INDEX, b"", deadline=deadline, consistency=consistency, min_index=min_index)
         self._put(call)
-        applied: int = call.result(timeout_seconds, partial(self._read_timed_out, timeout_seconds, min_index))
+        applied: int = call.result(timeout_seconds, partial(self._read_timed_out, min_index))
         return applied
 
-    def _read_timed_out(self, timeout_seconds: float, min_index: int) -> BaseException:
-        within = f"within {timeout_seconds} s ({self._explanation()})"
-        if min_index:
-            return ReadTimeout(f"{self._runtime.spec.id} has not applied entry {min_index} {within}")
-        return ReadTimeout(f"the read was not answered {within}")
+    def _read_timed_out(self, min_index: int) -> BaseException:
+        what = (
+            f"{self._runtime.spec.id} has not applied entry {min_index}" if min_index else "the read was not answered"
+        )
+        return timeout_error(ReadTimeout, what, f" ({self._explanation()})")
 
     def ask_feed(self, ask: FeedRequest) -> FeedPage:
         self.check()

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from geraft.calls.pending import send_pending_calls
 from geraft.calls.request_writes import Counts, RecordedWrite, record_write
 from geraft.calls.requests import Consistency
+from geraft.calls.timeouts import name_limit
 from geraft.calls.waiting_writes import waiting_writes
 from geraft.calls.web_requests import is_in_request
 from geraft.common.time_limits import time_limits
@@ -307,7 +308,11 @@ class ClusterLink:
     ) -> Method[..., Any]:
         if self._kind._geraft_level_of(method) > 1:
             return self._choose_by_level(method, method.count_given(args, kwargs))
-        return self._choose_once(method)
+        try:
+            return self._choose_once(method)
+        except GeraftError as error:
+            name_limit(error, self.call_seconds)  # a caller that has waited for another one asks with less time
+            raise
 
     def _choose_once(self, method: Method[..., Any]) -> Method[..., Any]:
         """Choose like _choose, but let concurrent first calls wait for one caller. If that fails, the next one asks."""

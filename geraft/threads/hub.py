@@ -181,9 +181,7 @@ class HubThread:
             return run(*args)
         waiter = Waiter()
         self.spawn(run_and_answer, waiter, run, *args)
-        return waiter.result(
-            timeout_seconds, lambda: GeraftError(f"{run.__name__} took longer than {timeout_seconds} s")
-        )
+        return waiter.result(timeout_seconds, lambda: GeraftError(f"{run.__name__} took longer than its time limit"))
 
     def inbox(self) -> Inbox:
         """Create an inbox for a loop on this hub. Call this only on the hub's thread."""

@@ -154,6 +154,7 @@ def wait_for(
     Blocks the calling thread or greenlet. Keeps trying while the cluster can't be reached; other errors of look() are
     raised.
     """
+    from geraft.calls.timeouts import name_deadline
     from geraft.threads.native import monotonic
     from geraft.threads.waiters import Waiter
 
@@ -174,8 +175,9 @@ def wait_for(
                 answered = True
             except (NodeStopped, NodeForked):
                 raise
-            except NothingHappened:
+            except NothingHappened as error:
                 if not answered and deadline is not None and monotonic() >= deadline:
+                    name_deadline(error, deadline)
                     raise
                 found = listener = None
             if found is not None:

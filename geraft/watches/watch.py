@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
-from geraft.threads.native import monotonic
+from geraft.calls.timeouts import Deadline
 from geraft.watches.changes import WatchPosition
 from geraft.watches.notifications import wait_for
 
@@ -101,7 +101,7 @@ class Watch(Iterator[KeyChange[K, V]]):
         if not self._waiting:
             self._index = self._place.index
             seconds = self._timeout_seconds
-            deadline = None if seconds is None else monotonic() + seconds
+            deadline = None if seconds is None else Deadline.after(seconds)
             changes = wait_for(self._look, self._what, deadline, self._store, answered=False)
             if changes is None:
                 raise StopIteration

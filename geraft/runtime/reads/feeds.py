@@ -14,6 +14,7 @@ from itertools import repeat
 from typing import Any
 
 from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
+from geraft.calls.timeouts import timeout_error
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.errors import FeedTaken, GeraftError, NothingHappened, OutcomeUnknown, Refused, SnapshotFailed, StorageError
 from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequest
@@ -218,8 +219,9 @@ class NodeFeeds:
             caller=RemoteCaller(ask.client),  # the leader checks its access rules
         )
         self._put(call)
-        message = f"the mark of the feed {mark.name!r} was not written within {timeout_seconds} s; it may still be"
-        return pb.FeedMark.FromString(call.result(timeout_seconds, lambda: OutcomeUnknown(message)))
+        what = f"the mark of the feed {mark.name!r} was not written"
+        answer = call.result(timeout_seconds, lambda: timeout_error(OutcomeUnknown, what, "; it may still be"))
+        return pb.FeedMark.FromString(answer)
 
     def _read(self, ask: FeedRequest) -> FeedPage:
         """Read the next page. Wait for entries if there are none, but no longer than the request allows."""

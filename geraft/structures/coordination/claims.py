@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Self, TypeVar
 
 import gevent
 
+from geraft.calls.timeouts import Deadline
 from geraft.client.outages import LongWithoutLeader
 from geraft.client.retry import retry_until
 from geraft.common.time_limits import time_limits
@@ -322,4 +323,4 @@ def deadline_after(timeout_seconds: float | None) -> float | None:
     None (no limit) and 0 (do not wait for other holders) are returned unchanged. With 0, the caller still waits for the
     cluster's answer.
     """
-    return monotonic() + timeout_seconds if timeout_seconds else timeout_seconds
+    return Deadline.after(timeout_seconds) if timeout_seconds else timeout_seconds

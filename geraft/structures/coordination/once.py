@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from datetime import datetime, timedelta, tzinfo
 from typing import Literal, NamedTuple
 
+from geraft.calls.timeouts import Deadline
 from geraft.common.logs import Logger
 from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.errors import NodeForked, NothingHappened, OutcomeUnknown, Refused
@@ -378,7 +379,7 @@ class Once(StructureHandle[OnceCommands]):
         by the cluster's clock. If your `with` block raises, the cluster records the run as not finished, and lists its
         time in slots().unfinished.
         """
-        deadline = monotonic() + timeout_seconds
+        deadline = Deadline.after(timeout_seconds)
         slot = moment.timestamp()
         store = with_deadline(self.store, deadline)
         local = store.with_options(consistency="stale")

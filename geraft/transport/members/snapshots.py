@@ -126,7 +126,7 @@ class SnapshotRpcs:
         timeout_seconds = limited_by_deadline(context, timeout_ms / 1000 or TIMEOUT_SECONDS)
         index: int = self._services.take_snapshot().result(
             timeout_seconds,
-            lambda: OutcomeUnknown(f"no snapshot was made within {timeout_seconds:.1f} s; it may still be"),
+            lambda: OutcomeUnknown("no snapshot was made in time; it may still be"),
         )
         return index
 
@@ -183,7 +183,7 @@ class SnapshotRpcs:
         """
         barrier = AppliedBarrier(monotonic() + timeout_seconds)
         self._services.submit(barrier)
-        barrier.result(timeout_seconds, lambda: ReadTimeout(f"the app did not catch up within {timeout_seconds:.1f} s"))
+        barrier.result(timeout_seconds, lambda: ReadTimeout("the app did not catch up in time"))
 
     def _send(self, last_entry: EntryId, offset: int, receiver: str, context: Context) -> Iterator[bytes]:
         end: list[failures.RpcRefused] = []

@@ -23,6 +23,7 @@ from celery.utils.functional import _regen
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
 
+from geraft.calls.timeouts import name_limit
 from geraft.common.urls import without_secrets
 from geraft.errors import CommandTooLarge, ConfigError, FeatureLevelTooLow, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Structures
@@ -620,6 +621,7 @@ def until(deadline: float, attempt: Callable[[], R]) -> R:
             if not outages.is_outage(error):
                 raise
             if monotonic() >= deadline:
+                name_limit(error, None)  # the limit of the last attempt was only the rest of the caller's
                 raise TimeoutError(f"The operation timed out: {error}") from error
         sleep(min(outages.PAUSE_SECONDS, max(deadline - monotonic(), 0)))
 
