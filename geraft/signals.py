@@ -22,13 +22,18 @@ A leader that has sent the signal leader_lost may regain contact with a majority
 A receiver that you connect while the node already runs still gets the latest role_changed, leader_changed and
 configuration_changed. It also gets leader_confirmed, if the node has sent that signal and no leader_lost since. A
 receiver must be a plain function: connect() refuses an `async def` with a RuntimeWarning.
+
+`with signal.muted():` drops the signals of the events that happen on the node during the block, for all receivers of
+this process. Signals of earlier events are still delivered, even during the block.
 """
 
 from __future__ import annotations
 
 import inspect
+import math
 import time
 import warnings
+from collections import deque
 from collections.abc import Callable, Generator, Hashable
 from itertools import count
 from typing import Any, TypeVar
@@ -69,6 +74,8 @@ Receiver = TypeVar("Receiver", bound=Callable[..., Any])
 
 AT_ONCE_SECONDS = 0.01
 """Time after connect() within which a garbage-collected receiver is assumed to have had no other reference."""
+MUTED_PERIODS_MAX = 1_000
+"""Number of muted() blocks whose times a signal keeps, for the events that another process reports late."""
 
 
 class _Signal(NamedSignal):
@@ -79,10 +86,33 @@ class _Signal(NamedSignal):
     """
 
     def __init__(self, name: str, doc: str) -> None:
+        self._muted_since = math.inf
+        self._muted_periods: deque[tuple[float, float]] = deque(maxlen=MUTED_PERIODS_MAX)
         super().__init__(name, doc)
         self._watched: dict[int, ref[Any]] = {}
         self._numbers: dict[object, int] = {}  # of the connections, by the keys of `receivers`
         self._count = count(1)
+
+    @property
+    def is_muted(self) -> bool:
+        """Whether the signal is muted now. blinker's muted() sets this attribute."""
+        return self._muted_since < math.inf
+
+    @is_muted.setter
+    def is_muted(self, is_muted: bool) -> None:
+        since, now = self._muted_since, time.monotonic()
+        if since < math.inf and not is_muted:
+            self._muted_periods.append((since, now))
+        self._muted_since = min(since, now) if is_muted else math.inf
+
+    def _was_muted_at(self, moment: float) -> bool:
+        """Return whether the signal was muted at this time of the monotonic clock, which all local processes share."""
+        if moment >= self._muted_since:
+            return True
+        for since, until in reversed(self._muted_periods.copy()):
+            if moment >= since:
+                return moment <= until
+        return False
 
     def connect(self, receiver: Receiver, sender: Any = ANY, weak: bool = True) -> Receiver:
         if inspect.iscoroutinefunction(receiver) or inspect.iscoroutinefunction(type(receiver).__call__):

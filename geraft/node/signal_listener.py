@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import zip_longest
 from typing import Any
 from weakref import ref
 
 from blinker import Signal
 
 from geraft import signals
-from geraft.calls.shared_signals import SHARED_SIGNALS
+from geraft.calls.shared_signals import EVENT_TIMES, SHARED_SIGNALS
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped, NothingHappened
 from geraft.node.receiver_check import ReceiverCheck
@@ -76,6 +77,8 @@ class SignalListener:
     def _receiver_connected(self, signal: Signal, **_: object) -> None:
         """Handle a new receiver. Called on any thread; does not block."""
         self._start_if_wanted()
+        if signal.is_muted:
+            return
         if signal in self._last_signals and self._fork_generation == fork_generation() and self._attached():
             with suppress(NodeStopped):  # the interpreter is ending
                 self._threads.start(partial(self._send_last_signal, signal), name="geraft late receiver")
@@ -137,17 +140,24 @@ class SignalListener:
         self._last_error = ""
         return answer.last, PAUSE_SECONDS
 
-    def _send(self, received: Iterable[pb.Signal]) -> None:
-        for one in received:
-            signal = SHARED_SIGNALS.get(one.name)  # None for a signal of a newer release
+    def _send(self, received: Sequence[pb.Signal]) -> None:
+        has_times = bool(received) and received[-1].name == EVENT_TIMES
+        for one, happened_at in zip_longest(received, json.loads(received[-1].fields) if has_times else ()):
+            signal: Any = SHARED_SIGNALS.get(one.name)  # None for a signal of a newer release
             if signal is None or not (signal.receivers or signal in STATE_SIGNALS):
                 continue
             fields = json.loads(one.fields)
             if signal in WITH_EXCEPTIONS:
                 fields["error"] = GeraftError(fields["error"])
+            is_muted = signal.is_muted if happened_at is None else signal._was_muted_at(happened_at)
             if signal in STATE_SIGNALS:
-                self._last_signals[signal] = StandingSignal(signal, fields)
+                standing = StandingSignal(signal, fields)
+                if is_muted:
+                    standing.skip_present_receivers()
+                self._last_signals[signal] = standing
                 self._send_last_signal(signal)
+                continue
+            if is_muted:
                 continue
             with self._calling:
                 for receiver in list(signal.receivers_for(self._node)):

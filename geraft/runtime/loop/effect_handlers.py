@@ -51,6 +51,8 @@ class CommitHandler:
         leader = self._raft.leadership
         if leader is not None and leader.heartbeat_at_seconds < self._ticks.expected_at:
             self._ticks.end_idle_pause()  # the followers are to learn the commit index
+        # Before the answers, as a caller may then leave the block in which it has muted the signal.
+        self._dispatcher.send(signals.committed, first_index=effect.first_index, last_index=effect.last_index)
         self._callers.writes.committed(effect.last_index)
         if leader is not None and leader.progress and not leader.uncommitted:
             self._ticks.delay_commit_notice()
@@ -58,7 +60,6 @@ class CommitHandler:
         if (timings := self._driver.timings) is not None:
             timings.commit.reach(effect.last_index)
             timings.apply.begin(effect.last_index)
-        self._dispatcher.send(signals.committed, first_index=effect.first_index, last_index=effect.last_index)
 
     def _apply(self, effect: Apply) -> None:
         proposals = self._callers.writes.take_until(effect.last_index)

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from blinker import Signal
 
 from geraft import signals
-from geraft.calls.shared_signals import LIST_RECEIVERS, NODE_PROCESS_SIGNALS, SHARED_SIGNALS
+from geraft.calls.shared_signals import EVENT_TIMES, LIST_RECEIVERS, NODE_PROCESS_SIGNALS, SHARED_SIGNALS
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
@@ -58,10 +58,12 @@ class _QueuedSignal(NamedTuple):
     signal: Signal
     fields: dict[str, Any]
     standing: StandingSignal | None = None
+    follows_muted: bool = False
+    """Whether the previous signal of this kind was muted. A merged range of indexes would include that signal."""
 
     def coalesce(self, later: _QueuedSignal) -> bool:
         """Merge a later signal into this one if both are of the same coalesced kind; True if it was merged."""
-        if later.signal is not self.signal or self.signal not in COALESCED:
+        if later.signal is not self.signal or self.signal not in COALESCED or later.follows_muted:
             return False
         first_index = self.fields.get("first_index")
         self.fields.update(later.fields)
@@ -152,6 +154,7 @@ class SignalDispatcher:
         self._sender = sender
         self._standing: dict[Signal, StandingSignal] = {}  # for the node loop only
         self._with_late_receivers: set[Signal] = set()
+        self._last_muted: set[Signal] = set()  # the kinds whose last signal was muted
         self._generation = fork_generation()
         self._on_crash = on_crash
         self._pool = pool
@@ -170,7 +173,7 @@ class SignalDispatcher:
     # Called by the node
 
     def send(self, signal: Signal, **fields: Any) -> None:
-        """Queue the signal. Any thread; never blocks. Costs next to nothing without receivers."""
+        """Queue the signal, unless it is muted. Any thread; never blocks. Costs next to nothing without receivers."""
         if self.buffer.wanted or signal in STATE_SIGNALS:
             self.buffer.note(signal, fields)
         standing = None
@@ -178,8 +181,15 @@ class SignalDispatcher:
             standing = self._standing[signal] = StandingSignal(signal, fields)
         elif signal is signals.leader_lost:
             self._standing.pop(signals.leader_confirmed, None)
-        if signal.receivers:
-            self._queue(_QueuedSignal(signal, fields, standing))
+        if not signal.receivers:
+            return
+        if signal.is_muted:
+            self._last_muted.add(signal)
+            if standing is not None:
+                standing.skip_present_receivers()
+        else:
+            self._queue(_QueuedSignal(signal, fields, standing, signal in self._last_muted))
+            self._last_muted.discard(signal)
 
     def serve_late_receivers(self, *, is_lease_guaranteed: bool) -> None:
         """Queue the standing signals for receivers that have connected since. The node loop calls this at each tick.
@@ -196,6 +206,8 @@ class SignalDispatcher:
                 self._queue(_QueuedSignal(signal, standing.fields, standing))
 
     def _on_receiver_connected(self, signal: Signal, **_: object) -> None:
+        if signal.is_muted:
+            return
         if self._generation == fork_generation() and not self._ending and self.has_receivers(signal):
             self._with_late_receivers.add(signal)
             self.wake_node()
@@ -455,7 +467,8 @@ class SignalBuffer:
         self._wanted_until = 0.0
         self._guard = native_lock()  # protects the attributes below; held for a moment only
         self._standing: dict[str, pb.Signal] = {}
-        self._kept: deque[pb.Signal] = deque(maxlen=KEPT_MAX)
+        self._kept: deque[tuple[pb.Signal, float]] = deque(maxlen=KEPT_MAX)
+        """The newest signals, each with its time."""
         self._last = time.time_ns() // 1000
         """Number of the newest signal. Numbering starts at the time in microseconds, so it rises across restarts."""
         self._waiting: list[Waiter] = []
@@ -469,11 +482,12 @@ class SignalBuffer:
             if signal in STATE_SIGNALS:
                 self._standing[name] = record
             self._last += 1
-            if monotonic() > self._wanted_until:
+            now = monotonic()
+            if now > self._wanted_until:
                 self.wanted = False
                 self._kept.clear()
             else:
-                self._kept.append(record)
+                self._kept.append((record, now))
             waiting, self._waiting = self._waiting, []
         finish(waiting, [None] * len(waiting))
 
@@ -496,7 +510,9 @@ class SignalBuffer:
                 if not 0 <= missed <= len(self._kept):
                     return pb.ReadSignalsRep(signals=self._standing.values(), last=self._last)
                 if missed or now >= deadline:
-                    return pb.ReadSignalsRep(signals=list(self._kept)[len(self._kept) - missed :], last=self._last)
+                    new = list(self._kept)[len(self._kept) - missed :]
+                    times = [pb.Signal(name=EVENT_TIMES, fields=json.dumps([at for _, at in new]))] if new else []
+                    return pb.ReadSignalsRep(signals=[record for record, _ in new] + times, last=self._last)
                 self._waiting.append(waiter)
             waiter.wait(deadline - now)
             with self._guard:

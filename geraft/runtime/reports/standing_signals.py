@@ -29,3 +29,7 @@ class StandingSignal:
         is_new = number not in self._served
         self._served.add(number)
         return is_new
+
+    def skip_present_receivers(self) -> None:
+        """Keep the signal from the receivers that are connected now, because it is muted."""
+        self._served.update(self._signal._numbers.copy().values())

@@ -360,7 +360,7 @@ class LeaseRenewer:
 
     def _report_lost(self, lease: Lease) -> None:
         lease.is_reported = True
-        if signals.lease_lost.receivers:
+        if signals.lease_lost.receivers and not signals.lease_lost.is_muted:
             details: dict[str, Any] = {"kind": lease.kind, "name": lease.name, "token": lease.token}
 
             def send() -> None:
