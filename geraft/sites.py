@@ -52,7 +52,7 @@ class SiteNode(NamedTuple):
     """The opened node (or replicated object) of a web site, together with the site's setting CONSISTENCY."""
 
     node: Any
-    consistency: str = "linearizable"
+    consistency: Literal["linearizable", "request", "lease", "stale", "own_writes"] = "linearizable"
 
 
 NODE_FINDERS: list[Callable[[str], SiteNode | None]] = []
@@ -287,7 +287,7 @@ class SiteSettings(NamedTuple):
     config: Config | None = None
     open_timeout_seconds: float = 30.0
     timeout_seconds: float | None = None
-    consistency: str = "linearizable"
+    consistency: Literal["linearizable", "request", "lease", "stale", "own_writes"] = "linearizable"
     exactly_once: bool = False
     site: str = ""
     setting_format: str = "GERAFT_{}"

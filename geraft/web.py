@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import asdict
 from html import escape
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from geraft.calls.request_writes import housekeeping
 from geraft.calls.web_requests import may_have_committed
@@ -449,7 +449,7 @@ class _TrackedNode:
     def read(
         self,
         request: bytes,
-        consistency: Consistency | str | None = None,
+        consistency: Consistency | Literal["linearizable", "lease", "stale"] | None = None,
         timeout_seconds: float = CALL_SECONDS,
         *,
         min_index: int = 0,

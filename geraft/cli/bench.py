@@ -13,7 +13,7 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import click
 
@@ -50,7 +50,7 @@ class BenchmarkSetting:
     sync: str
     through: str
     threads: bool = False
-    consistency: str = ""
+    consistency: Literal["linearizable", "lease", "stale"] | None = None
     exactly_once: bool = False
     tls: bool = False
 
@@ -188,7 +188,7 @@ def read(
     directory: Path | None,
     tls: bool,
     as_json: bool,
-    consistency: str,
+    consistency: Literal["linearizable", "lease", "stale"],
 ) -> None:
     """Measure reads, each of one key.
 
@@ -220,7 +220,7 @@ def _measure_and_print(setting: BenchmarkSetting, directory: Path | None, as_jso
             if setting.storage == "sqlite":
                 disk = f", synchronous={setting.sync}{disk}"
             click.echo(
-                f"{setting.operations:,} {setting.consistency} {setting.operation}s".replace("  ", " ")
+                f"{setting.operations:,} {setting.consistency or ''} {setting.operation}s".replace("  ", " ")
                 + f" of {setting.value_bytes} bytes by {setting.callers} callers"
                 f" ({'threads' if setting.threads else 'greenlets'}"
                 f" {'in the leader' if setting.through == 'node' else 'with a Client, outside'});"

@@ -7,7 +7,7 @@ import json
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
@@ -66,7 +66,13 @@ def put(key: str, value: str, seeds: tuple[str, ...], group: str, timeout_second
 @cluster_options
 @timeout_option
 @consistency_option
-def get(key: str, seeds: tuple[str, ...], group: str, timeout_seconds: float, consistency: str) -> None:
+def get(
+    key: str,
+    seeds: tuple[str, ...],
+    group: str,
+    timeout_seconds: float,
+    consistency: Literal["linearizable", "lease", "stale"],
+) -> None:
     """Print the value of KEY. Exits with 1 if the key does not exist.
 
     A pipe or file gets the exact bytes. On a terminal, control characters are escaped as in Python (\\x1b).
@@ -146,7 +152,7 @@ def list_(
     seeds: tuple[str, ...],
     group: str,
     timeout_seconds: float,
-    consistency: str,
+    consistency: Literal["linearizable", "lease", "stale"],
     as_json: bool,
 ) -> None:
     """Print the keys that begin with PREFIX, with their values.

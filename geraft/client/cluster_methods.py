@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Literal, Self, TypeVar
 
 from geraft.calls.fresh_reads import FreshReads
 from geraft.calls.membership import MembershipMethods
@@ -166,7 +166,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def read(
         self,
         request: bytes,
-        consistency: Consistency | str | None = None,
+        consistency: Consistency | Literal["linearizable", "lease", "stale"] | None = None,
         timeout_seconds: float | None = None,
         *,
         address: str = "",
@@ -257,7 +257,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """
         limit_seconds, slot = self._seconds(timeout_seconds), self._slot()
         seconds = wait_out_outage(slot, limit_seconds)
-        return _within(limit_seconds, slot.call, lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, seconds))
+        return _within(limit_seconds, partial(_ask_index, slot, Consistency.LINEARIZABLE, 0, seconds))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None, *, address: str = "") -> int:
         """Block until the node has applied the log entry at `index`, and return the node's last applied index.
@@ -273,7 +273,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             ask = partial(self._remote().ask, CallKind.INDEX, b"", Consistency.REACHED, index, seconds, address=at)
             applied: int = _within(seconds, ask)
             return applied
-        return _within(seconds, self._slot().call, lambda route: route.ask_index(Consistency.REACHED, index, seconds))
+        return _within(seconds, partial(_ask_index, self._slot(), Consistency.REACHED, index, seconds))
 
     # Feeds
 
@@ -422,6 +422,10 @@ def _within(limit_seconds: float, call: Callable[..., T], *arguments: Any) -> T:
     except GeraftError as error:
         name_limit(error, limit_seconds)
         raise
+
+
+def _ask_index(slot: RouteSlot, consistency: Consistency, min_index: int, seconds: float) -> int:
+    return slot.call(lambda route: route.ask_index(consistency, min_index, seconds))
 
 
 def _write_in_request(slot: RouteSlot, kind: CallKind, command: bytes, seconds: float, wait_for_leader: bool) -> Any:

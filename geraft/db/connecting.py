@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, overload
 
 from geraft.db import adapter
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, Cursor, Row
 from geraft.db.connection import Connection
 from geraft.db.files import drop, export_file, import_file
+from geraft.db.link import ReadConsistency
 from geraft.db.migrations import migration_lock
 
 __all__ = [
@@ -24,6 +25,13 @@ __all__ = [
 ]
 
 
+# The overloads let a type checker check the consistency. A default in the function would override that of a factory.
+@overload
+def connect(
+    store: Any, name: str = ..., *, factory: type[Connection], consistency: ReadConsistency = ..., **options: Any
+) -> Connection: ...
+@overload
+def connect(store: Any, name: str = ..., *, consistency: ReadConsistency = ..., **options: Any) -> Connection: ...
 def connect(store: Any, name: str = "default", *, factory: type[Connection] = Connection, **options: Any) -> Connection:
     """Open a connection to the database of this name. A new database is empty. This call does not contact the
     cluster.

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from geraft.kv.commands import Readable, decode_page, list_pairs
+
+if TYPE_CHECKING:
+    from geraft.calls.requests import Consistency
 
 PAGE_KEYS = 1000
 PAGE_BYTES = 1024 * 1024
@@ -50,7 +53,13 @@ def read_page(
 
 
 def read_pairs(
-    cluster: Readable, prefix: str = "", *, after: str | None = None, limit: int = 0, **options: Any
+    cluster: Readable,
+    prefix: str = "",
+    *,
+    after: str | None = None,
+    limit: int = 0,
+    consistency: Consistency | Literal["linearizable", "lease", "stale"] | None = None,
+    **options: Any,
 ) -> Iterator[tuple[str, bytes]]:
     """Iterate over all key-value pairs whose keys start with `prefix`, in sorted order. This works for any number of
     keys.
@@ -63,8 +72,10 @@ def read_pairs(
     cluster: a node or client.
     after: the key after which the iteration begins.
     limit: the maximum number of keys; 0 for all.
-    options: keyword arguments of Client.read(), which apply to each query.
+    consistency, options: keyword arguments of Client.read(), which apply to each query.
     """
+    if consistency is not None:
+        options["consistency"] = consistency
     read = partial(cluster.read, **options)
     count = 0
     while True:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from inspect import getattr_static, signature
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, cast
 
 from geraft.calls.request_writes import Counts
 from geraft.errors import ConfigError
@@ -159,7 +159,7 @@ class ReplicatedObject:
         cluster: Cluster,
         *,
         timeout_seconds: float | None = None,
-        consistency: str = "linearizable",
+        consistency: Literal["linearizable", "lease", "stale"] = "linearizable",
         exactly_once: bool = False,
     ) -> Self:
         """Return a proxy of the cluster's replicated object, which sends its calls through the given node or client.
@@ -179,7 +179,7 @@ class ReplicatedObject:
         self,
         *,
         timeout_seconds: float | None = None,
-        consistency: str | None = None,
+        consistency: Literal["linearizable", "lease", "stale"] | None = None,
         exactly_once: bool | None = None,
         min_index: int | None = None,
         max_age_seconds: float | None = None,

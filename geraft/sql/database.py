@@ -6,7 +6,7 @@ import os
 import sqlite3
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from geraft.app import AppHandle
 from geraft.calls.request_writes import record_write
@@ -125,7 +125,7 @@ class Database(AppHandle):
         *,
         path: str | os.PathLike[str] = "",
         timeout_seconds: float | None = None,
-        consistency: str = "linearizable",
+        consistency: Literal["linearizable", "lease", "stale"] = "linearizable",
         exactly_once: bool = False,
     ) -> Self:
         """Open a cluster's database through a RaftNode or a Client. The nodes must run DatabaseApp as their state
@@ -145,7 +145,7 @@ class Database(AppHandle):
         self,
         *,
         timeout_seconds: float | None = None,
-        consistency: str | None = None,
+        consistency: Literal["linearizable", "lease", "stale"] | None = None,
         exactly_once: bool | None = None,
         min_index: int | None = None,
         max_age_seconds: float | None = None,

@@ -14,9 +14,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import Any, Generic, Literal, Self, TypeVar, cast
 
 from geraft.app import LogTime
+from geraft.calls.requests import Consistency
 from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import ConfigError, Refused
 from geraft.objects.app import ObjectApp
@@ -155,7 +156,13 @@ class MemoryCluster(Generic[Object]):
     def read_index(self, timeout_seconds: float = 0.0) -> int:
         return self.index
 
-    def read(self, request: bytes, consistency: str = "", timeout_seconds: float = 0.0, **others: Any) -> bytes:
+    def read(
+        self,
+        request: bytes,
+        consistency: Consistency | Literal["linearizable", "lease", "stale", ""] = "",
+        timeout_seconds: float = 0.0,
+        **others: Any,
+    ) -> bytes:
         self._keep_time()
         if self.unreachable is not None:
             raise self.unreachable

@@ -124,6 +124,43 @@ from geraft_flask import current_geraft
 reveal_type(current_geraft.lock("report").locked())
 current_geraft.dcit("notes")
 """
+CONSISTENT_CALLS = [
+    "node.read(b'', {})",
+    "opened.read(b'', consistency={})",
+    "client.read(b'', consistency={})",
+    "memory.read(b'', consistency={})",
+    "read_pairs(client, consistency={})",
+    "Structures.over(client, consistency={})",
+    "store.with_options(consistency={})",
+    "current_geraft.with_options(consistency={})",
+    "Database.over(node, path='file', consistency={})",
+    "database.with_options(consistency={})",
+    "geraft.db.connect(store, consistency={})",
+    "geraft.db.connect(store, factory=geraft.db.Connection, timeout=5, consistency={})",
+    "geraft.db.Connection(store, consistency={})",
+    "SiteSettings(consistency={})",
+]
+CONSISTENCIES = """\
+import geraft, geraft.db
+from geraft.kv import read_pairs
+from geraft.sites import SiteSettings
+from geraft.sql import Database
+from geraft.structures import Structures
+from geraft.testing.memory import MemoryCluster
+from geraft_flask import current_geraft
+
+node: geraft.RaftNode
+opened: geraft.OpenedNode
+client: geraft.Client
+memory: MemoryCluster[Structures]
+store: Structures
+database: Database
+client.read(b'', geraft.Consistency.LEASE)
+read_pairs(client, consistency=geraft.Consistency.STALE)
+geraft.db.connect(store, consistency='request')
+""" + "\n".join(
+    call.format(repr(name)) for call in CONSISTENT_CALLS for name in ("linearizable", "lease", "stale", "stael")
+)
 
 
 @pytest.fixture(scope="module")
@@ -133,9 +170,10 @@ def reported(tmp_path_factory: pytest.TempPathFactory) -> str:
     (directory / "bank.py").write_text(USER)
     (directory / "names.py").write_text("import geraft\n" + "".join(f"reveal_type(geraft.{name})\n" for name in NAMES))
     (directory / "views.py").write_text(VIEWS)
+    (directory / "reads.py").write_text(CONSISTENCIES)
     options = ["--strict", "--no-error-summary", "--config-file=", "--follow-imports=silent"]  # as if it were installed
     done = subprocess.run(
-        [sys.executable, "-m", "mypy", *options, "bank.py", "names.py", "views.py"],
+        [sys.executable, "-m", "mypy", *options, "bank.py", "names.py", "views.py", "reads.py"],
         cwd=directory,
         env={
             "MYPYPATH": f"{ROOT}:{ROOT / 'plugins' / 'geraft-flask'}",
@@ -159,6 +197,12 @@ def test_type_checker_knows_the_methods_of_current_geraft(reported: str) -> None
     revealed, error = [line for line in reported.splitlines() if line.startswith("views.py:")]
     assert revealed.endswith('bool"')
     assert '"Structures" has no attribute "dcit"' in error
+
+
+def test_type_checker_rejects_exactly_the_misspelt_consistencies(reported: str) -> None:
+    lines = CONSISTENCIES.splitlines()
+    rejected = {lines[int(number) - 1] for number in re.findall(r"^reads\.py:(\d+): error", reported, re.MULTILINE)}
+    assert rejected == {call.format("'stael'") for call in CONSISTENT_CALLS}
 
 
 def test_type_checker_uses_the_signatures_of_the_methods(reported: str) -> None:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal, cast
 
 from geraft.client import Client
 from geraft.errors import GeraftError
@@ -53,8 +53,9 @@ class Load:
     def save(self, path: Path) -> None:
         path.write_text(json.dumps(asdict(self)))
 
-    def consistency(self, rng: random.Random) -> str:
-        return rng.choice(("linearizable", "lease")) if self.reads == "both" else self.reads
+    def consistency(self, rng: random.Random) -> Literal["linearizable", "lease", "stale"]:
+        name = rng.choice(("linearizable", "lease")) if self.reads == "both" else self.reads
+        return cast(Literal["linearizable", "lease", "stale"], name)
 
 
 class _ThroughNode:
