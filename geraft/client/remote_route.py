@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -173,13 +173,14 @@ class RemoteRoute(Route):
                 self.explain(error)
             raise
         asked = connection.address
-        with ExitStack() as spans:
-            for call in calls:
-                call.wait_for_leader = False  # as in attempt
-                if tracing.tracer is not None:
-                    spans.enter_context(tracing.follow(call))
+        for call in calls:
+            call.wait_for_leader = False  # as in attempt
+
+        def send() -> list[Any]:
             connection.submit(calls, forwarded=direct)
-            answers = collect_answers(calls, partial(_timed_out, CallKind.APPLY, asked))
+            return collect_answers(calls, partial(_timed_out, CallKind.APPLY, asked))
+
+        answers = tracing.follow_all(calls, send, asked)
         self._learn(asked, next((one for one in answers if isinstance(one, GeraftError)), None))
         return answers
 
@@ -233,7 +234,7 @@ class RemoteRoute(Route):
             if tracing.tracer is None:
                 value = self._exchange(connection, direct, call, until)
             else:
-                with tracing.follow(call):
+                with tracing.follow(call, asked):
                     value = self._exchange(connection, direct, call, until)
         except GeraftError as error:
             if asked:

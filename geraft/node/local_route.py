@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -131,16 +130,15 @@ class LocalRoute(Route):
     def attempt_all(self, calls: list[Call]) -> list[Any]:
         self._inline_reads.check_app_can_run(None, only_as_leader=True)
         self.has_written = True
-        timed_out = self._write_timed_out
-        with ExitStack() as spans:
-            for number, call in enumerate(calls):
-                if tracing.tracer is not None:
-                    spans.enter_context(tracing.follow(call))
-                try:
-                    self._put(call)
-                except NodeStopped as stopped:
-                    return collect_answers(calls[:number], timed_out) + [stopped] * (len(calls) - number)
-            return collect_answers(calls, timed_out)
+        return tracing.follow_all(calls, partial(self._send_all, calls))
+
+    def _send_all(self, calls: list[Call]) -> list[Any]:
+        for number, call in enumerate(calls):
+            try:
+                self._put(call)
+            except NodeStopped as stopped:
+                return collect_answers(calls[:number], self._write_timed_out) + [stopped] * (len(calls) - number)
+        return collect_answers(calls, self._write_timed_out)
 
     def may_retry(self, error: BaseException) -> bool:
         # While this node runs, NodeStopped came from another one: the leader, or the owner before a takeover.

@@ -38,8 +38,21 @@ class OtelTracer(tracing.Tracer):
 
     @contextmanager
     def follow(self, kind: str) -> Iterator[bytes]:
-        with self._tracer.start_as_current_span(f"geraft.{kind}", kind=SpanKind.CLIENT) as span:
-            yield packed(span.get_span_context())
+        attributes = {"db.system.name": "geraft", "db.operation.name": kind}
+        with self._tracer.start_as_current_span(f"geraft.{kind}", kind=SpanKind.CLIENT, attributes=attributes) as span:
+            try:
+                yield packed(span.get_span_context())
+            except Exception as error:
+                span.set_attribute("error.type", f"{type(error).__module__}.{type(error).__qualname__}")
+                raise
+
+    @contextmanager
+    def follow_to(self, kind: str, address: str) -> Iterator[bytes]:
+        with self.follow(kind) as context:
+            if context:
+                host, _, port = address.rpartition(":")
+                trace.get_current_span().set_attributes({"server.address": host.strip("[]"), "server.port": int(port)})
+            yield context
 
     def step_taken(
         self, node: RaftNode, *, step: str, index: int, context: bytes, began: float, ended: float, **_: Any

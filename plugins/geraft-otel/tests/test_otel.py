@@ -15,18 +15,27 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider  # noqa: E402
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor  # noqa: E402
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter  # noqa: E402
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON  # noqa: E402
+from opentelemetry.trace import SpanKind  # noqa: E402
 
 from geraft import Client, MemoryStorage, RaftNode, tracing  # noqa: E402
+from geraft.errors import Refused  # noqa: E402
 from geraft.kv import KeyValueApp, get, put  # noqa: E402
 from geraft.simple import MemoryRepository, to_raft_app  # noqa: E402
 from geraft.testing.cluster import free_addresses, wait_until  # noqa: E402
+
+
+class RefusingApp(KeyValueApp):
+    def process_write(self, request: bytes, entry_index: int) -> Any:
+        if request == b"no command":
+            raise Refused("this is no command")
+        return super().process_write(request, entry_index)
 
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[dict[str, RaftNode]]:
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     nodes = {
-        id: RaftNode(to_raft_app(KeyValueApp(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=voters)
+        id: RaftNode(to_raft_app(RefusingApp(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=voters)
         for id in voters
     }
     for node in nodes.values():
@@ -52,7 +61,7 @@ def steps_of(spans: InMemorySpanExporter) -> dict[str, set[Any]]:
     """Return the nodes that recorded each step."""
     found: dict[str, set[Any]] = {}
     for span in spans.get_finished_spans():
-        if span.attributes:
+        if span.kind is SpanKind.SERVER:
             assert span.attributes["geraft.node.raft_node"] == span.attributes["geraft.node"]
             found.setdefault(span.name, set()).add(span.attributes["geraft.node"])
     return found
@@ -77,7 +86,10 @@ def test_a_write_is_one_trace_across_the_cluster(
     everywhere = {"geraft.commit": {leader_id}, "geraft.log_write": {*three}, "geraft.apply": {*three}}
     wait_until("each node has reported its steps", lambda: steps_of(spans) == everywhere)
     root = root_of(spans)
-    assert root.name == "geraft.apply" and not root.attributes
+    assert root.name == "geraft.apply"
+    host, port = three[leader_id].address.split(":")
+    server = {"server.address": host, "server.port": int(port)} if through == "a client" else {}
+    assert root.attributes == {"db.system.name": "geraft", "db.operation.name": "apply", **server}
     for span in spans.get_finished_spans():
         assert span.context.trace_id == root.context.trace_id
         assert span is root or span.parent.span_id == root.context.span_id
@@ -90,6 +102,29 @@ def test_a_read_and_an_error_are_spans_of_the_caller(three: dict[str, RaftNode],
         client.read(get("a"), timeout_seconds=30.0)
     assert [span.name for span in spans.get_finished_spans()] == ["geraft.read"]
     assert tracing.followed == {}
+
+
+@pytest.mark.parametrize("through", ["a node", "a client"])
+def test_only_the_spans_of_failed_calls_have_an_error_type(
+    three: dict[str, RaftNode], spans: InMemorySpanExporter, through: str
+) -> None:
+    leader = three[three["n1"].wait_for_leader(30)]
+    with Client(leader.address) if through == "a client" else nullcontext(leader) as caller:
+        with pytest.raises(Refused):
+            caller.apply(b"no command", 30.0)
+        caller.apply_many([put("a", b"1"), put("a", b"2"), b"no command"], 30.0)
+    called = [span for span in spans.get_finished_spans() if span.kind is SpanKind.CLIENT]
+    refused = "geraft.errors.Refused"
+    assert [span.attributes.get("error.type") for span in called] == [refused, refused, None, None]  # in order of ends
+    assert {"server.port" in span.attributes for span in called} == {through == "a client"}
+    assert tracing.followed == {}
+
+
+def test_address_of_ipv6_has_no_brackets(spans: InMemorySpanExporter) -> None:
+    with tracing.tracer.follow_to("read", "[::1]:7001"):
+        pass
+    attributes = root_of(spans).attributes
+    assert (attributes["server.address"], attributes["server.port"]) == ("::1", 7001)
 
 
 @pytest.mark.parametrize("spans", [ALWAYS_OFF], indirect=True)
