@@ -370,7 +370,11 @@ class RemoteRoute(Route):
         Raises NothingHappened errors if the call can't be sent.
         """
         self.gateway.poller.note_call()
-        connection, direct = self.gateway.route(monotonic() + ROUTE_SECONDS)
+        try:
+            connection, direct = self.gateway.route(monotonic() + ROUTE_SECONDS)
+        except GeraftError as error:
+            self.gateway.view.note_retry(error)  # a caller with stale reads has no other call that fails
+            raise
 
         def sink(calls: list[RemoteCall]) -> None:
             index, error = calls[0].value, calls[0].error

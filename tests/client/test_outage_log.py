@@ -76,6 +76,7 @@ WAITS: dict[str, Callable[[Any, Any], object]] = {
     "lock": lambda store, _: store.lock("report").acquire(),
     "queue": lambda store, _: store.queue("jobs").get(),
     "event": lambda store, _: store.event("ready").wait(),
+    "stale watch": lambda store, _: next(store.with_options(consistency="stale").dict("flags").watch()),
     "lock in a web request": lock_in_request,
 }
 
@@ -105,6 +106,7 @@ def waiting(wait: Callable[[], object], end: Callable[[], object]) -> Iterator[N
     [
         *(("node", wait) for wait in ("session", "leader", "membership", "lock", "event", "lock in a web request")),
         *(("attached", wait) for wait in ("read", "queue", "lock in a web request")),
+        *((caller, "stale watch") for caller in ("node", "attached", "client")),
         *(("client", wait) for wait in ("write", "many writes", "leader", "membership", "lock")),
     ],
 )
