@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,8 +13,10 @@ import geraft
 from geraft import signals
 from geraft.kv import KeyValueApp, put
 from geraft.node.signal_listener import SignalListener
+from geraft.runtime.applying import applier
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.testing.idle import wait_until_idle
 
 pytestmark = pytest.mark.usefixtures("patient_limits")
 
@@ -111,3 +114,28 @@ def test_no_receiver_is_called_for_the_writes_in_the_block(tmp_path: Path, role:
             after = node.commit(put("a", b""))
             wait_until("the last write is reported", lambda: is_reported(after))
     assert is_reported(before) and not any(map(is_reported, muted))
+
+
+def test_write_in_the_block_is_muted_although_the_applier_is_late(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_left_block = threading.Event()
+    muted_indexes: list[int] = []
+    answer_calls = applier.answer_calls
+
+    def answer_and_stall(proposal: Any, replies: Any, first_index: int, **options: Any) -> None:
+        muted_indexes.append(first_index)
+        answer_calls(proposal, replies, first_index, **options)
+        has_left_block.wait(60)
+
+    receiver = Receiver()
+    with geraft.open(tmp_path, KeyValueApp, members={"n1": free_addresses(1)[0]}) as node:
+        node.apply(put("first", b"1"))
+        wait_until_idle(node)
+        monkeypatch.setattr(applier, "answer_calls", answer_and_stall)
+        with signals.applied.connected_to(receiver):
+            with signals.applied.muted():
+                node.apply(put("second", b"2"))
+            has_left_block.set()
+            wait_until_idle(node)
+    assert [first for first, last in receiver.got if first <= muted_indexes[0] <= last] == []

@@ -444,6 +444,7 @@ class Applier(WorkerThread):
         self._phase = ApplierPhase.READY
         self._progress.applied_index = work.last_index  # before the answers: a caller may read in its thread at once
         if replies is not None:
+            self._links.events.announce_applied(work.last_index)  # a caller may leave the block that mutes the signal
             for proposal in work.proposals:
                 answer_calls(proposal, replies, work.first_index, some_failed=self.batches.some_failed)
         else:

@@ -68,6 +68,10 @@ class NodeApplierEvents(ApplierEvents):
             timings.apply.reach(index)
         if self._events.is_open:
             self._applying.reach(index)
+        if index != self._reported_index:
+            self.announce_applied(index)
+
+    def announce_applied(self, index: int) -> None:
         first_index = self._reported_index + 1
         self._reported_index = index
         self._dispatcher.send(signals.applied, first_index=first_index, last_index=index)

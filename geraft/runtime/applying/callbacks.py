@@ -22,6 +22,9 @@ class ApplierEvents:
     quarantines = False
     """Whether the applier is to stop at a state that differs from the majority's, and call state_diverged."""
 
+    def announce_applied(self, index: int) -> None:
+        """The entries up to the index are applied, and their callers are about to be answered. `applied` follows."""
+
     def applied(self, index: int) -> None:
         """The app has applied the log up to index."""
 
