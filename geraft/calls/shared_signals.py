@@ -24,9 +24,6 @@ NODE_PROCESS_SIGNALS = PROCESS_SIGNALS - {signals.lease_lost}
 """Signals that no process gets unless it runs the node."""
 LIST_RECEIVERS = 2**64 - 1
 """A number that no signal has. A read after it returns the names of the receivers of each of NODE_PROCESS_SIGNALS."""
-EVENT_TIMES = "event_times"
-"""A name that no signal has. The last record of an answer may have it, with a list of the times of the other records on
-the monotonic clock. Earlier releases skip that record, as they skip any unknown signal."""
 SHARED_SIGNALS: dict[str, Signal] = {
     name: signal
     for name, signal in vars(signals).items()

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import zip_longest
 from typing import Any
 from weakref import ref
 
 from blinker import Signal
 
 from geraft import signals
-from geraft.calls.shared_signals import EVENT_TIMES, SHARED_SIGNALS
+from geraft.calls.shared_signals import SHARED_SIGNALS
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped, NothingHappened
 from geraft.node.receiver_check import ReceiverCheck
@@ -140,16 +139,15 @@ class SignalListener:
         self._last_error = ""
         return answer.last, PAUSE_SECONDS
 
-    def _send(self, received: Sequence[pb.Signal]) -> None:
-        has_times = bool(received) and received[-1].name == EVENT_TIMES
-        for one, happened_at in zip_longest(received, json.loads(received[-1].fields) if has_times else ()):
+    def _send(self, received: Iterable[pb.Signal]) -> None:
+        for one in received:
             signal: Any = SHARED_SIGNALS.get(one.name)  # None for a signal of a newer release
             if signal is None or not (signal.receivers or signal in STATE_SIGNALS):
                 continue
             fields = json.loads(one.fields)
             if signal in WITH_EXCEPTIONS:
                 fields["error"] = GeraftError(fields["error"])
-            is_muted = signal.is_muted if happened_at is None else signal._was_muted_at(happened_at)
+            is_muted = signal._was_muted_at(one.monotonic_seconds) if one.monotonic_seconds else signal.is_muted
             if signal in STATE_SIGNALS:
                 standing = StandingSignal(signal, fields)
                 if is_muted:

@@ -2625,19 +2625,23 @@ class Signal(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     FIELDS_FIELD_NUMBER: _builtins.int
+    MONOTONIC_SECONDS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """As in geraft.signals."""
     fields: _builtins.str
     """Its arguments by name, as a JSON object. An exception is represented by its text."""
+    monotonic_seconds: _builtins.float
+    """The time of the event on the monotonic clock of the node's machine; 0 before release 0.8.0."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         fields: _builtins.str = ...,
+        monotonic_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "monotonic_seconds", b"monotonic_seconds", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from blinker import Signal
 
 from geraft import signals
-from geraft.calls.shared_signals import EVENT_TIMES, LIST_RECEIVERS, NODE_PROCESS_SIGNALS, SHARED_SIGNALS
+from geraft.calls.shared_signals import LIST_RECEIVERS, NODE_PROCESS_SIGNALS, SHARED_SIGNALS
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
@@ -467,8 +467,7 @@ class SignalBuffer:
         self._wanted_until = 0.0
         self._guard = native_lock()  # protects the attributes below; held for a moment only
         self._standing: dict[str, pb.Signal] = {}
-        self._kept: deque[tuple[pb.Signal, float]] = deque(maxlen=KEPT_MAX)
-        """The newest signals, each with its time."""
+        self._kept: deque[pb.Signal] = deque(maxlen=KEPT_MAX)
         self._last = time.time_ns() // 1000
         """Number of the newest signal. Numbering starts at the time in microseconds, so it rises across restarts."""
         self._waiting: list[Waiter] = []
@@ -477,17 +476,16 @@ class SignalBuffer:
         name = getattr(signal, "name", "")
         if name not in SHARED_SIGNALS:
             return
-        record = pb.Signal(name=name, fields=json.dumps(fields, default=repr))
+        record = pb.Signal(name=name, fields=json.dumps(fields, default=repr), monotonic_seconds=time.monotonic())
         with self._guard:
             if signal in STATE_SIGNALS:
                 self._standing[name] = record
             self._last += 1
-            now = monotonic()
-            if now > self._wanted_until:
+            if monotonic() > self._wanted_until:
                 self.wanted = False
                 self._kept.clear()
             else:
-                self._kept.append((record, now))
+                self._kept.append(record)
             waiting, self._waiting = self._waiting, []
         finish(waiting, [None] * len(waiting))
 
@@ -510,9 +508,7 @@ class SignalBuffer:
                 if not 0 <= missed <= len(self._kept):
                     return pb.ReadSignalsRep(signals=self._standing.values(), last=self._last)
                 if missed or now >= deadline:
-                    new = list(self._kept)[len(self._kept) - missed :]
-                    times = [pb.Signal(name=EVENT_TIMES, fields=json.dumps([at for _, at in new]))] if new else []
-                    return pb.ReadSignalsRep(signals=[record for record, _ in new] + times, last=self._last)
+                    return pb.ReadSignalsRep(signals=list(self._kept)[len(self._kept) - missed :], last=self._last)
                 self._waiting.append(waiter)
             waiter.wait(deadline - now)
             with self._guard:
