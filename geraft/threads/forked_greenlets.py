@@ -8,6 +8,9 @@ run, flush buffers and delete temporary files. It can't just leave them out of t
 watcher of a readable socket would keep the hub busy for ever. Instead it throws an exception into each greenlet, which
 makes gevent stop the watchers of the current wait. A trace function is called as the exception reaches the code that
 began the wait, before any handler there runs, and never returns.
+
+Each greenlet must set that trace function on its own stack, as a debugger does at a breakpoint. It does so in a switch
+tracer (`greenlet.settrace`), which runs in the target of a switch before the target's own code resumes.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 
 import gevent
 from greenlet import GreenletExit, getcurrent, greenlet
+from greenlet import settrace as set_switch_tracer
 
 from geraft.common.forks import never_free
 from geraft.common.private_names import find_private
@@ -132,13 +136,27 @@ def _park(suspended: greenlet) -> None:
         # Python turns tracing off for the whole thread until a trace function returns.
         sys.call_tracing(_suspend_for_ever, (forking,))
 
-    frame.f_trace = on_exception
-    users_tracer = sys.gettrace()
-    sys.settrace(lambda *_: None)  # a frame's trace function is called only while its thread has one too
+    def on_switch(event: str, greenlets: tuple[greenlet, greenlet]) -> None:
+        if getcurrent() is suspended:
+            _start_tracing(frame, on_exception)
+
+    users_tracer, users_switch_tracer = sys.gettrace(), set_switch_tracer(on_switch)
     try:
         greenlet.throw(suspended, GreenletExit)
     finally:
+        set_switch_tracer(users_switch_tracer)
         sys.settrace(users_tracer)
+
+
+def _start_tracing(frame: FrameType, tracer: Callable[[FrameType, str, object], None]) -> None:
+    """Set the trace function of a frame of the current greenlet.
+
+    When tracing starts, Python prepares only the code that is on the current stack. Python 3.15 crashes if an exception
+    reaches other code that is already running, so no greenlet may call this function for the frame of another.
+    """
+    frame.f_trace = tracer
+    sys.settrace(None)  # Python prepares no code if tracing is already on
+    sys.settrace(lambda *_: None)  # a frame's trace function is called only while its thread has one too
 
 
 def _is_idle_pool_thread(frame: FrameType) -> bool:

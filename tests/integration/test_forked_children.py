@@ -27,6 +27,24 @@ def test_rule_32_forks_at_random_moments_repeat_no_work(tmp_path: Path, seed: in
     assert set((tmp_path / "steps").read_text().splitlines()) == {f"{step} {parent} {parent}" for step in steps}
 
 
+PROGRAM_AND_FORK = """
+import geraft.testing.patched
+import os, subprocess, sys, geraft
+from geraft.structures import Structures
+
+with geraft.open(sys.argv[1], Structures, members={"n1": sys.argv[2]}) as store:
+    store.list("colors").append("green")
+    child = os.fork()
+    if child == 0:
+        os._exit(0)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), subprocess.run(["true"]).returncode)
+"""
+
+
+def test_patched_process_with_a_node_can_fork_and_start_a_program(tmp_path: Path) -> None:
+    assert run("-c", PROGRAM_AND_FORK, tmp_path, *free_addresses(1)) == "0 0"
+
+
 EXIT_HANDLER_OF_GRPC = """
 import geraft.testing.patched
 import os, sys, geraft

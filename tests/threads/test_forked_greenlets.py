@@ -248,3 +248,51 @@ wait_for(lambda: reports)
 
 def test_forking_greenlet_continues_in_the_child_with_its_tracer() -> None:
     assert run(FORK_IN_A_RECEIVER) == ["receiver in the parent", "trace in the child"]
+
+
+TRACERS_BEFORE_THE_FORK = """
+import greenlet
+from geraft.threads.native import native_lock
+
+event, begun, switches = threading.Event(), [], []
+
+def tracer(frame, event, argument):
+    pass
+
+def switch_tracer(event, greenlets):
+    switches.append(event)
+
+def applier():
+    begun.append(1)
+    try:
+        event.wait()
+    finally:
+        report("applier")
+
+def trace_other_thread():
+    held = native_lock()
+    held.acquire()
+    start_native_thread(lambda: (sys.settrace(tracer), begun.append(2), held.acquire()), name="traced")
+    wait_for(lambda: 2 in begun)
+
+backend.start(applier, name="applier")
+wait_for(lambda: begun)
+{start_tracing}
+before = sys.gettrace(), sys.getprofile(), greenlet.gettrace()
+child = os.fork()
+event.set()
+if child == 0:
+    assert (sys.gettrace(), sys.getprofile(), greenlet.gettrace()) == before
+    time.sleep(0.1)  # gives inherited greenlets the chance to run
+    os._exit(0)
+wait_for_child(child)
+wait_for(lambda: reports)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize(
+    "start_tracing", ["pass", "greenlet.settrace(switch_tracer)", "sys.settrace(tracer)", "trace_other_thread()"]
+)
+def test_child_parks_a_greenlet_that_has_never_been_traced_and_keeps_the_users_tracers(start_tracing: str) -> None:
+    assert run(TRACERS_BEFORE_THE_FORK.format(start_tracing=start_tracing)) == ["applier in the parent"]
