@@ -183,6 +183,8 @@ def test_log_dump_prints_text_and_json(geraft: Command, stopped: LocalCluster) -
 
 @pytest.mark.parametrize("storage", [name for name in LOG_NAMES if name != "sqlite"])
 def test_logs_of_other_storages_are_dumped_and_replayed(geraft: Command, tmp_path: Path, storage: str) -> None:
+    if storage == "rocksdb":
+        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
     place = stopped_after([put("a", b"1"), put("a", b"2")], tmp_path, 1, storage).directory / "n1"
     store, entries = dumped(geraft, place)
     assert store["node_id"] == "n1"

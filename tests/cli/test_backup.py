@@ -222,6 +222,8 @@ def test_restore_into_a_volume_root_repeats_an_interrupted_one(geraft: Command, 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
 @pytest.mark.parametrize("storage", ["sqlite", "file", "rocksdb"])
 def test_commands_of_root_leave_only_files_of_the_owner(geraft: Command, tmp_path: Path, storage: str) -> None:
+    if storage == "rocksdb":
+        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
     (tmp_path / "file").write_bytes(backup_of(snapshot_of()))
     place = tmp_path / "n1"
     place.mkdir()

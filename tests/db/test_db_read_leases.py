@@ -508,6 +508,8 @@ def read_after_commit(nodes: OpenedNodes, worker: Worker, new: int = NEW) -> Any
 
 @pytest.mark.parametrize("kind", ["sqlite", "file", "rocksdb"])
 def test_rule_33_new_process_ends_the_lease_in_the_file(stack: ExitStack, tmp_path: Path, kind: str) -> None:
+    if kind == "rocksdb":
+        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
     if kind != "sqlite":  # geraft.open takes the kind of store that it finds
         (tmp_path / "n1" / LOG_NAMES[kind]).mkdir(parents=True)
     nodes = stack.enter_context(closing(OpenedNodes(tmp_path, Structures, lambda _: CONFIG, size=1)))

@@ -50,6 +50,8 @@ def test_store_of_an_incomplete_first_start_accepts_a_corrected_list(
     tmp_path: Path, make: Callable[[Path], RaftStorage]
 ) -> None:
     """The other founders were never reachable, so nobody has voted and nothing was acknowledged."""
+    if make is RocksdbStorage:
+        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
     mine, wrong = free_addresses(2)
     path = tmp_path / "log"
     for mistaken in (

@@ -72,6 +72,8 @@ def data_in(directory: Path) -> dict[str, bytes]:
 def test_rule_40_founder_creates_no_log_beside_snapshots(
     tmp_path: Path, members: dict[str, str], kind: Any, place: str
 ) -> None:
+    if kind is RocksdbStorage:
+        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
     path = tmp_path / "n1" / "log"
     repository = {"beside": None, "directory": FileRepository(tmp_path / "elsewhere"), "bucket": Bucket()}[place]
     fill(node(kind(path), repository, bootstrap=members))

@@ -119,6 +119,8 @@ def test_unreferenced_store_releases_its_lock(path: Path, make: Make) -> None:
 
 @pytest.fixture(params=[SqliteStorage, FileStorage, RocksdbStorage])
 def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> type[DiskStorage]:
+    if request.param is RocksdbStorage:
+        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
     monkeypatch.setattr(disk, "FILE_CHECK_SECONDS", 0.0)
     made: type[DiskStorage] = request.param
     return made
