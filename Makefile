@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 INSTALL := -m pip --disable-pip-version-check --quiet install --no-build-isolation --no-compile
 # Without stored bytecode, each of the hundreds of processes that the tests start would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
-VERSIONS := 3.11 3.12 3.13 3.14
+VERSIONS := 3.11 3.12 3.13 3.14 3.15
 DJANGO6_VERSIONS := $(filter-out 3.11,$(VERSIONS))
 OTHER_VERSIONS = $(filter-out $(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])'),$(VERSIONS))
 PLUGINS := $(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg)))
@@ -161,14 +161,14 @@ $(VENV)/dev: $(SETTINGS) | $(VENV)/made
 
 $(VENV)-3.%/suite: $(SETTINGS)
 	[ -f $(@D)/made ] || tools/make-venv "$$(tools/find-python 3.$*)" $(@D)
-	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -e '.[suite,rocksdb]' $(PLUGINS)
+	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -e '.[suite]' $(PLUGINS)
 	@touch $@
 
 # Flask-Session 0.8 asks for Flask 2.2, but the tests of sessions can run with it on the lowest Flask too.
 $(VENV)-lowest/suite: $(SETTINGS) tools/lowest_versions.py
 	[ -f $(@D)/made ] || tools/make-venv "$(PYTHON)" $(@D)
 	$(@D)/bin/python tools/lowest_versions.py >$(@D)/constraints.txt
-	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -c $(@D)/constraints.txt -e '.[suite,rocksdb]' $(PLUGINS)
+	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -c $(@D)/constraints.txt -e '.[suite]' $(PLUGINS)
 	$(@D)/bin/python $(INSTALL) --no-deps flask-session==0.8.0 msgspec
 	@touch $@
 
