@@ -185,6 +185,7 @@ def test_open_warns_of_an_edited_simple_app(open_node: Any, caplog: pytest.LogCa
 def test_open_warns_after_a_reload(
     open_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, role: str
 ) -> None:
+    monkeypatch.setattr("geraft.opening.by_name", {})  # a node process can't import the types of other test files
     path = tmp_path / "reloaded_bank.py"
     path.write_text(CELL)
     monkeypatch.syspath_prepend(tmp_path)
