@@ -337,6 +337,7 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
         self._writer.discard()
+        self._writer.note_new_content()
         connection = self._writer.connection
         if snapshot_index is None:
             with contextlib.closing(sqlite3.Connection(":memory:", isolation_level=None)) as empty:

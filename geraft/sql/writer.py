@@ -262,6 +262,10 @@ class StatementWriter:
         self._growth.lift()
         self.lift_value_limit()
 
+    def note_new_content(self) -> None:
+        """Note that a snapshot replaces the database. That uses further connections, which are no other program."""
+        self._data_version = 0
+
     def close(self) -> None:
         self.discard()
         self.connection.close()

@@ -225,6 +225,19 @@ def test_other_programs_can_not_write_to_the_file(tmp_path: Path, caplog: pytest
     assert len([one for one in caplog.messages if "written to by another program" in one]) == 1
 
 
+def test_installed_snapshot_is_no_write_of_another_program(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    node = Replica(tmp_path, [pack_statements([Statement(f"CREATE TABLE {name} (a)")]) for name in ("t", "u")])
+    node.apply()
+    node.commit()
+    store = node.app.copy_snapshot(1)
+    assert store is not None
+    store()
+    node.app.install_snapshot(1)
+    node.apply()
+    node.app.close()
+    assert not caplog.messages
+
+
 def test_other_sqlite_version_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     one = Statement("SELECT 1")
     node = Replica(
