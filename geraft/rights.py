@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from geraft.common.app_base import optional_attribute
 from geraft.errors import AccessDenied, ConfigError, Refused
 from geraft.names import abridged, check_text, printable
 from geraft.pb import geraft_pb2 as pb
@@ -49,9 +50,8 @@ def keys_reader(app: Any) -> KeysOf:
 
     If the app has no method `keys_of`, every request counts as one that may use any key.
     """
-    adapted = getattr(app, "app", None)
-    found: KeysOf = getattr(adapted if hasattr(adapted, "keys_of") else app, "keys_of", _unknown)
-    return found
+    adapted = optional_attribute(app, "app")
+    return optional_attribute(adapted, "keys_of") or optional_attribute(app, "keys_of") or _unknown
 
 
 def _unknown(request: bytes, is_command: bool) -> None:

@@ -173,7 +173,6 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._process_write = app.process_write  # looked up once, as it is called for every write
         self._copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, until they are stored
         self._fold_copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, during a fold
-        self._has_state = False  # a wrapper may keep a second adapter only for its folds
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
@@ -212,6 +211,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         return self.app.process_read(request)
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+        if not self._is_announced:
+            self._announce()
         answer = self._process_write(request, entry_index)
         if not isinstance(answer, tuple):
             return answer, MakeSnapshot.NONE
@@ -232,8 +233,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         except BaseException as error:
             return partial(_raise, error)
 
-    def _copies_instead_of_folding(self) -> bool:
-        return self._has_state and not overrides_fold(self.app)
+    def _has_own_fold(self) -> bool:
+        return overrides_fold(self.app)
 
     def _copy_for_fold(self, snapshot_index: int) -> contextlib.AbstractContextManager[None]:
         return self._folding_with(self._copy(), snapshot_index)
@@ -262,7 +263,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         return lambda: self.repository.save(snapshot_index, make())
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
-        self._has_state = True
+        self._announce()
         if snapshot_index is not None:
             self.app.restore(b"".join(self.open_snapshot(snapshot_index)))
             return

@@ -269,6 +269,8 @@ def _apply_later_entries(app: RaftApp, log: RaftStorage, begin: Snapshot, last: 
     """Apply the entries up to `last` to the app, which holds the state of `begin`. Return a snapshot of the result.
     Raises Failed."""
     from geraft.app import DiskRaftApp
+    from geraft.common.app_base import apps_in
+    from geraft.replicated.simple_adapter import SimpleAdapter
     from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 
     sessions = apply_log(app, log, begin, last.index).cluster_state.encode()
@@ -281,7 +283,7 @@ def _apply_later_entries(app: RaftApp, log: RaftStorage, begin: Snapshot, last: 
         store()
         size_bytes, checksum = measure(app.open_snapshot(last.index))
     try:
-        check_not_empty(app, last.index, size_bytes)
+        check_not_empty(app, [one for one in apps_in(app) if isinstance(one, SimpleAdapter)], last.index, size_bytes)
     except NotImplementedError as error:
         raise Failed(f"the state of the {type(app).__name__} can't be saved, because {error}") from None
     with progress_bar("loading the state"):

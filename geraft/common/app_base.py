@@ -15,23 +15,28 @@ class AppBase:
     _geraft_declared_name: ClassVar[str] = ""
 
     def __init_subclass__(cls, **options: Any) -> None:
-        if "name" in options and not _has_mixin_that_takes_name(cls):
-            name = options.pop("name")
-            if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARACTERS_MAX and name.isprintable()):
-                raise ConfigError(
-                    f"the name of {cls.__name__} must be a line of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}"
-                )
-            cls._geraft_declared_name = name
+        try:
+            super().__init_subclass__(**options)  # a user's mixin may take `name` for a purpose of its own
+        except TypeError:
+            if "name" not in options:
+                raise
+        else:
+            return
+        name = options.pop("name")
+        if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARACTERS_MAX and name.isprintable()):
+            raise ConfigError(
+                f"the name of {cls.__name__} must be a line of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}"
+            )
+        cls._geraft_declared_name = name
         super().__init_subclass__(**options)
 
 
-def _has_mixin_that_takes_name(kind: type) -> bool:
-    """Return whether a base class after AppBase has the keyword `name` for a purpose of its own."""
-    from geraft.common.signatures import signature_of  # here, as most programs declare no name
-
-    mixins = kind.__mro__[kind.__mro__.index(AppBase) + 1 :]
-    hooks = [getattr(mixin.__init_subclass__, "__func__", None) for mixin in mixins]
-    return any("name" in signature_of(hook).parameters for hook in hooks if hook is not None)
+def optional_attribute(app: object, name: str) -> Any:
+    """Return an attribute that only some apps have, or None. A user's property of that name may raise anything."""
+    try:
+        return getattr(app, name)
+    except Exception:
+        return None
 
 
 def is_app(value: object) -> bool:
@@ -64,6 +69,6 @@ def declared_name_of(app: object) -> str:
 def class_name_of(app: object) -> str:
     """Return the name of the app's class. An adapter stands for the app in its attribute `app`."""
     passed = [app]
-    while is_app(adapted := getattr(passed[-1], "app", None)) and not any(adapted is known for known in passed):
+    while is_app(adapted := optional_attribute(passed[-1], "app")) and not any(adapted is known for known in passed):
         passed.append(adapted)
     return type(passed[-1]).__name__

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from geraft.app import RaftApp
+from geraft.common.app_base import optional_attribute
 from geraft.common.logs import Logger
 from geraft.runtime.extension import extension_of
 from geraft.simple import SimpleRaftApp
@@ -30,4 +31,4 @@ def warn_about_wrapper(outer: RaftApp) -> None:
                 wrapper.__name__,
             )
             return
-        app = getattr(app, "app", None)
+        app = optional_attribute(app, "app")

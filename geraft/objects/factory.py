@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from geraft.app import DiskRaftApp, RaftApp, handle_class
+from geraft.common.app_base import optional_attribute
 from geraft.errors import ConfigError
 from geraft.objects.replicated import ReplicatedObject, make_stand_in
 from geraft.runtime.extension import extension_of
@@ -29,7 +30,7 @@ def app_from_factory(factory: Callable[[], Any]) -> Any:
 
 def object_class_of(app: object) -> type[ReplicatedObject] | None:
     """Return the class of the replicated object that a result of app_from_factory runs; None for any other app."""
-    kind = getattr(app, "kind", None)  # a user's own app may use this name for anything
+    kind = optional_attribute(app, "kind")  # a user's own app may use this name for anything
     return kind if isinstance(kind, type) and issubclass(kind, ReplicatedObject) else None
 
 

@@ -1,19 +1,31 @@
-"""SimpleAdapter: what a node needs from the result of to_raft_app() to make snapshots, also within a user's wrapper."""
+"""SimpleAdapter: what a node needs from the result of to_raft_app() to make snapshots, also within a user's wrapper.
+
+A wrapper may hold its adapters anywhere. So the node does not search for them: an adapter announces itself when the
+node's applier first changes its state.
+"""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager
-
-from geraft.common.app_base import apps_in
+from contextvars import ContextVar
+from weakref import ref
 
 
 class SimpleAdapter(ABC):
     """A RaftApp that runs a SimpleRaftApp."""
 
+    _is_announced = False
+
+    def _announce(self) -> None:
+        """Add this adapter to those of the applier that is calling it, if any."""
+        if (adapters := present_adapters.get()) is not None:
+            adapters.add(self)
+            self._is_announced = True
+
     @abstractmethod
-    def _copies_instead_of_folding(self) -> bool:
-        """Return whether the app holds a state, and has no fold() of its own."""
+    def _has_own_fold(self) -> bool:
+        """Return whether the SimpleRaftApp overrides fold()."""
 
     @abstractmethod
     def _copy_for_fold(self, snapshot_index: int) -> AbstractContextManager[None]:
@@ -27,6 +39,21 @@ class SimpleAdapter(ABC):
         """Return whether the snapshot of this index is one of the SimpleRaftApp."""
 
 
-def adapters_in(app: object) -> list[SimpleAdapter]:
-    """Return the adapters among the app and the apps that it wraps."""
-    return [one for one in apps_in(app) if isinstance(one, SimpleAdapter)]
+class SimpleAdapters:
+    """The adapters that hold the state of one node. The applier adds them, and any thread may list them."""
+
+    def __init__(self) -> None:
+        self._references: tuple[ref[SimpleAdapter], ...] = ()
+
+    def add(self, adapter: SimpleAdapter) -> None:
+        self._references = tuple(map(ref, {*self.all(), adapter}))
+
+    def all(self) -> list[SimpleAdapter]:
+        return [adapter for reference in self._references if (adapter := reference()) is not None]
+
+    def without_own_fold(self) -> list[SimpleAdapter]:
+        return [adapter for adapter in self.all() if not adapter._has_own_fold()]
+
+
+present_adapters: ContextVar[SimpleAdapters | None] = ContextVar("present_adapters", default=None)
+"""The adapters of the applier that works in this thread or greenlet."""

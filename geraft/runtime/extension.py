@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.app import RaftApp
+from geraft.common.app_base import optional_attribute
 from geraft.errors import StorageCorrupt, StorageError
 from geraft.replicated.fetch_need import FetchNeed
 from geraft.replicated.space_needs import CHANGES, SpaceNeed
@@ -361,7 +362,7 @@ def extension_of(app: object, outer: object = None) -> NodeExtension:
     extension = _offered_by(app, app if outer is None else outer)
     if extension is None and isinstance(app, RaftApp):
         # A user's own adapter has its SimpleRaftApp in this attribute, like the results of to_raft_app().
-        adapted = getattr(app, "app", None)
+        adapted = optional_attribute(app, "app")
         extension = None if isinstance(adapted, RaftApp) else _offered_by(adapted, app)
         if extension is not None:  # the adapter may have commands of its own, which that app would misjudge
             extension.space_need = NodeExtension().space_need  # type: ignore[method-assign]
@@ -370,6 +371,6 @@ def extension_of(app: object, outer: object = None) -> NodeExtension:
 
 def _offered_by(app: object, outer: object) -> NodeExtension | None:
     # The app itself need not be an OffersExtras: a user's wrapper may pass on all attributes of one by __getattr__.
-    offer = getattr(app, OffersExtras._geraft_extension.__name__, None)
+    offer = optional_attribute(app, OffersExtras._geraft_extension.__name__)
     extension = offer(outer) if callable(offer) else None
     return extension if isinstance(extension, NodeExtension) else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import pytest
 from own_apps import Directory, Orders, Unfinished, Wrapper
@@ -12,6 +12,7 @@ from runtime_parts import QUICK
 
 import geraft
 from geraft import MemoryStorage, RaftHost, to_raft_app
+from geraft.common.app_base import declared_name_of
 from geraft.errors import ConfigError, StorageForeign
 from geraft.kv import KeyValueApp, put
 from geraft.rights import keys_reader
@@ -125,13 +126,27 @@ def test_invalid_name_is_rejected(name: Any) -> None:
             pass
 
 
+def test_class_may_begin_to_declare_a_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    directory = Directory(tmp_path)
+    for app in (type("Shop", (Orders,), {})(), Shop()):
+        directory.node(app).start().stop()
+    assert warnings_in(caplog) == [] and record_in(tmp_path) == {"name": "shop", "is_declared": True}
+
+
+def test_name_is_declared_beside_a_generic_base() -> None:
+    class Typed(Orders, Generic[TypeVar("Item")], name="typed"):  # type: ignore[misc]
+        pass
+
+    assert declared_name_of(Typed()) == "typed" and Typed[int]
+
+
 def test_mixin_keeps_its_own_keyword_name(tmp_path: Path) -> None:
     registered = []
 
     class Registered:
-        def __init_subclass__(cls, name: str = "", **options: Any) -> None:
+        def __init_subclass__(cls, **options: Any) -> None:
+            registered.append(options.pop("name", ""))
             super().__init_subclass__(**options)
-            registered.append(name)
 
     class Earlier(Orders, Registered, name="entry"):
         pass
@@ -148,6 +163,16 @@ def test_app_may_have_any_attribute(tmp_path: Path, base: type) -> None:
         assert node.apply(b"")
         assert (node.status().app, node.status().declared_name) == ("Meter", "")
     assert {name: getattr(meter, name) for name in attributes} == attributes
+
+
+@pytest.mark.parametrize("base", [Orders, Unfinished])
+def test_app_may_have_properties_that_raise(tmp_path: Path, base: type) -> None:
+    def outside_a_request(self: object) -> None:
+        raise RuntimeError("working outside of the application context")
+
+    meter = type("Meter", (base,), dict.fromkeys(("app", "kind"), property(outside_a_request)))
+    with geraft.open(tmp_path, meter, members=Directory(tmp_path).members, config=QUICK) as node:
+        assert node.apply(b"") and node.status().app == "Meter"
 
 
 def test_attribute_app_does_not_hide_keys_of() -> None:

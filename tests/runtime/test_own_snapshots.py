@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 from own_apps import CopyingWrapper, Directory, Orders, Unfinished, Wrapper
@@ -21,9 +22,29 @@ pytestmark = pytest.mark.slow
 
 Wrap = Callable[[SimpleRaftApp], RaftApp | SimpleRaftApp]
 
+
+class Proxy:
+    """Hides an app from a search of the wrapper's attributes."""
+
+    def __init__(self, app: RaftApp) -> None:
+        self._apps = [app]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._apps[0], name)
+
+
+class HidingWrapper(Wrapper):
+    def __init__(self, inner: RaftApp) -> None:
+        super().__init__(cast("RaftApp", Proxy(inner)))
+
+    def keep_beside(self, path: str) -> None:
+        self.inner.keep_beside(path)
+
+
 WRAPS: dict[str, Wrap] = {
     "alone": lambda app: app,
     "seven methods": lambda app: Wrapper(to_raft_app(app)),
+    "behind a proxy": lambda app: HidingWrapper(to_raft_app(app)),
     "with copy_snapshot": lambda app: CopyingWrapper(to_raft_app(app)),
 }
 GROWTH = replace(QUICK, compaction_log_bytes=1)
@@ -43,6 +64,19 @@ def test_rule_44_app_without_its_own_fold_is_copied(tmp_path: Path, wrap: Wrap, 
     restarted = Orders(price=80)
     with directory.node(wrap(restarted)):
         assert restarted.orders == {str(index): 80 for index in indexes}
+
+
+def test_rule_44_app_is_copied_although_its_wrapper_installs_no_empty_state(tmp_path: Path) -> None:
+    class Lazy(Wrapper):
+        def install_snapshot(self, snapshot_index: int | None) -> None:
+            if snapshot_index is not None:
+                super().install_snapshot(snapshot_index)
+
+    app = Orders(price=80)
+    app.restore(None)
+    with Directory(tmp_path).node(wrapper := Lazy(to_raft_app(app))) as node:
+        node.apply(b"")
+        assert b"".join(wrapper.open_snapshot(node.take_snapshot())) == app.snapshot()
 
 
 def test_idle_app_is_not_copied_again(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from geraft.core.entries import EntryBatch, EntryTime
 from geraft.core.snapshots import Snapshot
 from geraft.errors import OutcomeUnknown
 from geraft.replicated.cluster_state import ClusterState
+from geraft.replicated.simple_adapter import SimpleAdapters, present_adapters
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.batches import BatchApplier, LogReplaced
 from geraft.runtime.applying.callbacks import ApplierEvents, ClusterAccess, NodeLinks, SnapshotMaker
@@ -134,6 +135,7 @@ class Applier(WorkerThread):
         self.state_error = ""
         self.recent = RecentEntries()
         self.read_gate = ReadGate(app)
+        self.adapters = SimpleAdapters()
         self._progress = Progress()
         self._pauses = Pauses(self.recent)
         self.retrier = Retrier(
@@ -357,9 +359,13 @@ class Applier(WorkerThread):
     # Work items -------------------------------------------------------------------------------------------------------
 
     def _take(self, item: Any) -> bool:
-        was_last = super()._take(item)
-        while self._postponed and not was_last:
-            was_last = super()._take(self._postponed.popleft())
+        token = present_adapters.set(self.adapters)  # for each item, as the nodes of a RaftHost share their threads
+        try:
+            was_last = super()._take(item)
+            while self._postponed and not was_last:
+                was_last = super()._take(self._postponed.popleft())
+        finally:
+            present_adapters.reset(token)
         self._busy_count += 1
         self.do_idle_work()
         return was_last

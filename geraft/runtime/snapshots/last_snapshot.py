@@ -37,7 +37,7 @@ def make_last_snapshot(parts: NodeComponents) -> None:
             return
         store()
         size_bytes, checksum = catalogue.measure(index)
-        check_not_empty(parts.app, index, size_bytes)
+        check_not_empty(parts.app, applier.adapters.all(), index, size_bytes)
     except Exception as error:
         log.warning("%s stops without a snapshot, so its next start applies the log again: %s", parts.label, error)
         return

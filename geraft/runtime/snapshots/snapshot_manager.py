@@ -20,7 +20,6 @@ from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDa
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
 from geraft.replicated.cluster_state import ClusterState, commands_for_app
-from geraft.replicated.simple_adapter import SimpleAdapter, adapters_in
 from geraft.runtime.applying.applier import AppliedStateRequest, Applier
 from geraft.runtime.applying.callbacks import SnapshotMaker
 from geraft.runtime.extension import NodeExtension
@@ -176,7 +175,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     ) -> None:
         super().__init__("geraft snapshots", on_crash, pool)
         self._app = app
-        self._adapters = adapters_in(app)
+        self._adapters = applier.adapters
         self._extension = extension
         self._storage = storage
         self._applier = applier
@@ -386,10 +385,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         A fold passes neither log times nor feature levels to the app. If the app uses either, its state is copied
         instead. So is the state of a SimpleRaftApp without a fold() of its own (docs/hazards.md, rule 44).
         """
-        self._ask(None, may_copy=needs_copied_snapshots(self._app) or bool(self._copying_adapters()))
-
-    def _copying_adapters(self) -> list[SimpleAdapter]:
-        return [adapter for adapter in self._adapters if adapter._copies_instead_of_folding()]
+        self._ask(None, may_copy=needs_copied_snapshots(self._app) or bool(self._adapters.without_own_fold()))
 
     def make(self, waiter: Waiter | None = None) -> None:
         """Make a snapshot of the applied state, by a copy if the app supports that. The waiter gets its index."""
@@ -441,7 +437,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     def _copy_for_fold(self, index: int) -> list[contextlib.AbstractContextManager[None]] | None:
         """Return the value of FoldWork.copies. On the applier's thread."""
-        adapters = self._copying_adapters()
+        adapters = self._adapters.without_own_fold()
         if adapters and any(self.catalogue.is_recorded_or_pending(index)):
             return None
         return [adapter._copy_for_fold(index) for adapter in adapters]
@@ -585,7 +581,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """
         try:
             size_bytes, checksum = self.catalogue.measure(index)
-            check_not_empty(self._app, index, size_bytes, by_growth=by_growth)
+            check_not_empty(self._app, self._adapters.all(), index, size_bytes, by_growth=by_growth)
         except Exception as error:
             self.failed(index, error, by_growth=by_growth)
             self.catalogue.delete(index)

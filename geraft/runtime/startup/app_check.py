@@ -38,7 +38,7 @@ class AppCheck:
         found, own = read_app_record(self._store_path), self._own
         if found is not None and (found == own or found.is_declared):
             return
-        if found is not None and found.name != own.name:
+        if found is not None and found.name not in (own.name, self.class_name):  # a class may begin to declare a name
             log.warning(
                 "%s: %s was last used by the app %r, and is now used by %r. If these are different apps, stop this"
                 " node at once, and start it with the earlier app",
