@@ -210,8 +210,12 @@ def test_leader_whose_process_exits_without_stop_transfers_leadership(patch: str
         )
 
         def leads() -> bool:
-            if n2.wait_for_leader() != "n1" and process.poll() is None:
-                n2.transfer_leadership("n1")
+            if n2.wait_for_leader() == "n1" or process.poll() is not None:
+                return True
+            # The leader asks its target only once, and a patient leader then waits for a minute.
+            if n2.status(members["n1"]).not_ready_reason:
+                return False
+            n2.transfer_leadership("n1")
             return True
 
         wait_until("n1 leads", leads, 60.0)
