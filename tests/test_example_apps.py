@@ -99,7 +99,8 @@ def test_app_refuses_invalid_commands(example: str, tmp_path: Path, request: pyt
     for index, invalid in enumerate(NO_NUMBERS, start=2):
         with pytest.raises(Refused):
             app.process_write(prefix + invalid, index)
-    assert app.process_write(prefix + b"1", 100)[0] == b"6"
+    answer = app.process_write(prefix + b"1", 100)
+    assert (answer[0] if isinstance(answer, tuple) else answer) == b"6"
 
 
 @pytest.mark.parametrize("example", CALLS)

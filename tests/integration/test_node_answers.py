@@ -382,6 +382,6 @@ def test_single_node_leads_and_signals_its_start_and_stop() -> None:
 
 
 def test_node_rejects_a_wrong_store_or_app() -> None:
-    for app, storage in ((KeyValueApp(), MemoryStorage()), (key_value_app(), "n1.db")):
-        with pytest.raises(ValueError, match=r"to_raft_app|SqliteStorage"):
+    for app, storage in ((KeyValueApp, MemoryStorage()), (key_value_app(), "n1.db")):
+        with pytest.raises(ValueError, match=r"an instance of a RaftApp|SqliteStorage"):
             RaftNode(app, storage, id="n1", config=BRISK)  # type: ignore[arg-type]
