@@ -40,7 +40,7 @@ def test_the_key_value_app_is_deterministic() -> None:
     outcome = assert_deterministic(KeyValueApp, commands, queries=[list_pairs()])
     assert (outcome.commands, outcome.states) == (20, 20)
     assert outcome.copies == 20 + 16 + 20
-    assert outcome.folds == 20 + 1
+    assert outcome.folds == 0  # nodes copy its state
     assert outcome.note == ""
 
 
@@ -102,10 +102,10 @@ def test_items_of_gives_the_keys_of_a_snapshot() -> None:
     assert_deterministic(wrong_apps.StoresInSetOrder, WORDS, items_of=items)
 
 
-def test_missing_fold_is_reported() -> None:
+def test_only_an_overridden_fold_is_checked() -> None:
     outcome = assert_deterministic(wrong_apps.make_with_an_argument, WORDS)
-    assert outcome.folds == 0
-    assert "without arguments" in outcome.note
+    assert (outcome.folds, outcome.note) == (0, "")
+    assert assert_deterministic(wrong_apps.FoldsRightly, WORDS).folds == len(WORDS) + 1
 
 
 def test_raft_app_with_occasional_copies_passes() -> None:

@@ -97,6 +97,11 @@ class SharesState(Words):
         return b"%d" % self.everything[word]
 
 
+class FoldsRightly(Words):
+    def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
+        return super().fold(old_snapshot, requests)
+
+
 class FoldsWrongly(Words):
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
         return super().fold(old_snapshot, [request for request in requests if request != b"gamma"])
