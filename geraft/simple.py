@@ -11,11 +11,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NoReturn
+from zlib import crc32
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.app_base import AppBase
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError, Refused
+from geraft.errors import ConfigError, Refused, StorageError
 from geraft.replicated.simple_adapter import SimpleAdapter
 from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of
 from geraft.storage.file_systems import file_system_at, is_local_file_system
@@ -173,6 +174,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._process_write = app.process_write  # looked up once, as it is called for every write
         self._copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, until they are stored
         self._fold_copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, during a fold
+        self._checksums: dict[int, int] = {}  # of the snapshots that this adapter has saved, by index
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
@@ -200,12 +202,26 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
         By then the node has locked its log. Before that, another process may still be using the directory.
         """
+        self._note_repository_use()
         if self._made is None:
             if self._beside:
                 self._made = FileRepository(self._beside)
             else:
                 self._made = self._given if self._given is not None else MemoryRepository()
         return self._made
+
+    def save_in_repository(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
+        """Save the snapshot, and note its checksum for _is_overwritten()."""
+        checksum = 0
+
+        def summed() -> Iterator[bytes]:
+            nonlocal checksum
+            for chunk in chunks:
+                checksum = crc32(chunk, checksum)
+                yield chunk
+
+        self.repository.save(snapshot_index, summed())
+        self._checksums[snapshot_index] = checksum
 
     def process_read(self, request: bytes) -> bytes:
         return self.app.process_read(request)
@@ -250,6 +266,20 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def _has_stored(self, snapshot_index: int) -> bool:
         return snapshot_index in self.repository.indexes()
 
+    def _stores_in_memory(self) -> bool:
+        return not self.repository.durable
+
+    def _is_overwritten(self, snapshot_index: int) -> bool:
+        if (saved := self._checksums.get(snapshot_index)) is None:
+            return False
+        checksum = 0
+        try:
+            for chunk in self.repository.open(snapshot_index):
+                checksum = crc32(chunk, checksum)
+        except (StorageError, OSError):
+            return False  # a wrapper may have moved the file to a place of its own
+        return checksum != saved
+
     def _geraft_extension(self, outer: object) -> NodeExtension:
         return extension_of(self.app, outer)
 
@@ -260,7 +290,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
         make = self.begin_chunks(snapshot_index)
-        return lambda: self.repository.save(snapshot_index, make())
+        return lambda: self.save_in_repository(snapshot_index, make())
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
         self._announce()
@@ -275,22 +305,23 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
         if (copy := self._fold_copies.get(snapshot_index)) is not None:
-            self.repository.save(snapshot_index, _chunks_of(copy()))
+            self.save_in_repository(snapshot_index, _chunks_of(copy()))
             return
         old = None if old_snapshot_index is None else b"".join(self.open_snapshot(old_snapshot_index))
-        self.repository.save(snapshot_index, _chunks_of(self.app.fold(old, requests)))
+        self.save_in_repository(snapshot_index, _chunks_of(self.app.fold(old, requests)))
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
-        self.repository.save(snapshot_index, chunks)
+        self.save_in_repository(snapshot_index, chunks)
 
     def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
         make = self._copies.pop(snapshot_index, None)
         if make is not None:
-            self.repository.save(snapshot_index, _chunks_of(make()))
+            self.save_in_repository(snapshot_index, _chunks_of(make()))
         return self.repository.open(snapshot_index)
 
     def delete_snapshot(self, snapshot_index: int) -> None:
         self._copies.pop(snapshot_index, None)
+        self._checksums.pop(snapshot_index, None)
         self.repository.delete(snapshot_index)
 
     def list_snapshots(self) -> Sequence[int]:

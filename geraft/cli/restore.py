@@ -51,6 +51,8 @@ if TYPE_CHECKING:
     from geraft.app import RaftApp
     from geraft.core.entries import EntryId
     from geraft.core.snapshots import Snapshot
+    from geraft.replicated.simple_adapter import SimpleAdapters
+    from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
     from geraft.security.tls import Tls
     from geraft.storage.base import RaftStorage
 
@@ -265,12 +267,12 @@ def _ask(address: str, tls: Tls | None) -> pb.ClusterInfoRep | GeraftError:
     return answer
 
 
-def _apply_later_entries(app: RaftApp, log: RaftStorage, begin: Snapshot, last: EntryId) -> Snapshot:
+def _apply_later_entries(
+    app: RaftApp, log: RaftStorage, begin: Snapshot, last: EntryId, adapters: SimpleAdapters, wrapped: WrappedSnapshots
+) -> Snapshot:
     """Apply the entries up to `last` to the app, which holds the state of `begin`. Return a snapshot of the result.
     Raises Failed."""
     from geraft.app import DiskRaftApp
-    from geraft.common.app_base import apps_in
-    from geraft.replicated.simple_adapter import SimpleAdapter
     from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 
     sessions = apply_log(app, log, begin, last.index).cluster_state.encode()
@@ -281,15 +283,17 @@ def _apply_later_entries(app: RaftApp, log: RaftStorage, begin: Snapshot, last: 
         raise Failed(f"the {type(app).__name__} can't copy its state, so only a full backup can be restored: name one")
     with progress_bar("saving the state"):
         store()
-        size_bytes, checksum = measure(app.open_snapshot(last.index))
+        with wrapped.securing(last.index):
+            size_bytes, checksum = measure(app.open_snapshot(last.index))
     try:
-        check_not_empty(app, [one for one in apps_in(app) if isinstance(one, SimpleAdapter)], last.index, size_bytes)
+        check_not_empty(app, adapters.all(), last.index, size_bytes)
     except NotImplementedError as error:
         raise Failed(f"the state of the {type(app).__name__} can't be saved, because {error}") from None
     with progress_bar("loading the state"):
         app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
     if last.index > begin.index:
         app.delete_snapshot(begin.index)
+        wrapped.delete_copy(begin.index)
     return replace(begin, last_entry=last, size_bytes=size_bytes, checksum=checksum, sessions=sessions)
 
 
@@ -313,7 +317,9 @@ def _fill(
     from geraft.pages.snapshots.stream import MAGIC as DATABASES_MAGIC
     from geraft.replicated.cluster_state import restored_cluster_state
     from geraft.replicated.encoding import time_in_session_table
+    from geraft.replicated.simple_adapter import collect_adapters
     from geraft.runtime.extension import extension_of
+    from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
     from geraft.runtime.startup.app_check import AppCheck
     from geraft.storage.base import Identity, new_store_id
 
@@ -325,13 +331,15 @@ def _fill(
         raise _missing_class(class_name_in(moment.chunks()))
     app.keep_beside(store.snapshots_path)
     with contextlib.ExitStack() as stack:
+        adapters = stack.enter_context(collect_adapters())
+        wrapped = WrappedSnapshots(app, store, adapters)
         stack.callback(open_empty(app))
-        with progress_bar("copying the state", kept.size_bytes) as show:
+        with progress_bar("copying the state", kept.size_bytes) as show, wrapped.securing(kept.index):
             app.save_snapshot(counted(moment.chunks(), show), kept.index)
         with explain_state_errors(without_secrets(source)), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:
-            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry)
+            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry, adapters, wrapped)
             origin = f"{moment.cluster_id} at {kept.last_entry.term}.{kept.index}"  # logs may end differently
     time = time_in_session_table(kept.sessions)
     store.open()

@@ -7,7 +7,8 @@ node's applier first changes its state.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from weakref import ref
 
@@ -23,6 +24,10 @@ class SimpleAdapter(ABC):
             adapters.add(self)
             self._is_announced = True
 
+    def _note_repository_use(self) -> None:
+        if (adapters := _repository_users.get()) is not None:
+            adapters.add(self)
+
     @abstractmethod
     def _has_own_fold(self) -> bool:
         """Return whether the SimpleRaftApp overrides fold()."""
@@ -37,6 +42,14 @@ class SimpleAdapter(ABC):
     @abstractmethod
     def _has_stored(self, snapshot_index: int) -> bool:
         """Return whether the snapshot of this index is one of the SimpleRaftApp."""
+
+    @abstractmethod
+    def _stores_in_memory(self) -> bool:
+        """Return whether the end of the process loses the snapshots."""
+
+    @abstractmethod
+    def _is_overwritten(self, snapshot_index: int) -> bool:
+        """Return whether the repository has other bytes for this index than this adapter has saved there."""
 
 
 class SimpleAdapters:
@@ -57,3 +70,27 @@ class SimpleAdapters:
 
 present_adapters: ContextVar[SimpleAdapters | None] = ContextVar("present_adapters", default=None)
 """The adapters of the applier that works in this thread or greenlet."""
+
+_repository_users: ContextVar[set[SimpleAdapter] | None] = ContextVar("repository_users", default=None)
+
+
+@contextmanager
+def watch_repositories() -> Iterator[set[SimpleAdapter]]:
+    """Collect the adapters that use their snapshot repositories in this context, in this thread or greenlet."""
+    adapters: set[SimpleAdapter] = set()
+    token = _repository_users.set(adapters)
+    try:
+        yield adapters
+    finally:
+        _repository_users.reset(token)
+
+
+@contextmanager
+def collect_adapters() -> Iterator[SimpleAdapters]:
+    """Collect the adapters that announce themselves in this context, for a program that runs an app without a node."""
+    adapters = SimpleAdapters()
+    token = present_adapters.set(adapters)
+    try:
+        yield adapters
+    finally:
+        present_adapters.reset(token)

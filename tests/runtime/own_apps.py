@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from runtime_parts import QUICK
 
@@ -65,6 +65,24 @@ class Wrapper(RaftApp):
 class CopyingWrapper(Wrapper):
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None] | None:
         return self.inner.copy_snapshot(snapshot_index)
+
+
+class Proxy:
+    """Hides an app from a search of the wrapper's attributes."""
+
+    def __init__(self, app: RaftApp) -> None:
+        self._apps = [app]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._apps[0], name)
+
+
+class HidingWrapper(Wrapper):
+    def __init__(self, inner: RaftApp) -> None:
+        super().__init__(cast("RaftApp", Proxy(inner)))
+
+    def keep_beside(self, path: str) -> None:
+        self.inner.keep_beside(path)
 
 
 class Unfinished(RaftApp):

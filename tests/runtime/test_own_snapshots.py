@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
 
 import pytest
-from own_apps import CopyingWrapper, Directory, Orders, Unfinished, Wrapper
+from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, Unfinished, Wrapper
 from runtime_parts import QUICK, wait_until
 
 from geraft import RaftApp, SimpleRaftApp, to_raft_app
@@ -21,24 +20,6 @@ from geraft.testing.idle import wait_until_idle
 pytestmark = pytest.mark.slow
 
 Wrap = Callable[[SimpleRaftApp], RaftApp | SimpleRaftApp]
-
-
-class Proxy:
-    """Hides an app from a search of the wrapper's attributes."""
-
-    def __init__(self, app: RaftApp) -> None:
-        self._apps = [app]
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._apps[0], name)
-
-
-class HidingWrapper(Wrapper):
-    def __init__(self, inner: RaftApp) -> None:
-        super().__init__(cast("RaftApp", Proxy(inner)))
-
-    def keep_beside(self, path: str) -> None:
-        self.inner.keep_beside(path)
 
 
 WRAPS: dict[str, Wrap] = {

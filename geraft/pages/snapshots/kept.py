@@ -30,10 +30,17 @@ class KeptSnapshots:
     StorageError.
 
     repository, directory: functions that return the repository, and the directory of the page stores.
+    save: a function that saves the chunks of a snapshot in that repository.
     """
 
-    def __init__(self, repository: Callable[[], SnapshotRepository], directory: Callable[[], str]) -> None:
+    def __init__(
+        self,
+        repository: Callable[[], SnapshotRepository],
+        save: Callable[[int, Iterable[bytes]], None],
+        directory: Callable[[], str],
+    ) -> None:
         self._repository = repository
+        self._save = save
         self._directory = directory
         self._is_loaded = False
         self._references: dict[int, Reference | None] = {}
@@ -69,7 +76,7 @@ class KeptSnapshots:
         return any(self._references.copy().values())
 
     def save_full(self, index: int, chunks: Iterable[bytes]) -> None:
-        self._repository().save(index, chunks)
+        self._save(index, chunks)
         self.note(index, None)
 
     def count_own(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -102,7 +109,7 @@ class KeptSnapshots:
             if os.path.isdir(self._directory()):
                 sync(self._directory())
         reference = Reference(pages, {name: version.root for name, version in pending.versions.items()})
-        self._repository().save(index, chain([reference.encode()], start))
+        self._save(index, chain([reference.encode()], start))
         self.note(index, reference)
 
     def _sync(self, version: Version) -> None:

@@ -128,7 +128,8 @@ class Installer:
         """
         self._links.snapshots.on_fetch_started(fetch.last_entry.index)
         try:
-            snapshot = fetch.save(partial(self._save, fetch))
+            with self._links.snapshots.securing(fetch.last_entry.index):
+                snapshot = fetch.save(partial(self._save, fetch))
         except Exception as error:
             self._links.snapshots.discard(fetch.last_entry.index, fetched=True)
             if isinstance(error, FetchCancelled):

@@ -16,6 +16,7 @@ from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageFailed, StorageForeign
 from geraft.runtime.extension import NodeExtension
+from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
 from geraft.storage.base import StoredState
 from geraft.storage.disk import REPLACEMENT_ADVICE, is_disk_full
 from geraft.threads.native import native_lock, start_native_thread
@@ -38,6 +39,7 @@ class SnapshotCatalogue:
     forget: a callback that removes a snapshot's record from the store, and then calls forgotten().
     found_damaged: a callback that is called once for each snapshot that turns out to be unreadable while the node runs.
     failed: a callback that is called for each snapshot that is unreadable at the start.
+    wrapped: the checks and copies for an app that wraps others.
     damaged: the errors of unreadable snapshots, by index.
     unrecorded: the indexes of new snapshots that the store is about to record.
     spared: the indexes of stored snapshots that may belong to another log, and must not be deleted.
@@ -47,12 +49,14 @@ class SnapshotCatalogue:
         self,
         app: RaftApp,
         extension: NodeExtension,
+        wrapped: WrappedSnapshots,
         *,
         forget: Callable[[int], None],
         found_damaged: Callable[[Snapshot, Exception], None],
         failed: Callable[[int, Exception], None],
     ) -> None:
         self._app = app
+        self.wrapped = wrapped
         self._extension = extension
         self._forget = forget
         self._found_damaged = found_damaged
@@ -142,6 +146,11 @@ class SnapshotCatalogue:
 
     # Changes
 
+    def measure_new(self, index: int) -> tuple[int, int]:
+        """Like `measure`, for a snapshot that the app has just made. Raises if a restart could not use it."""
+        with self.wrapped.securing(index):
+            return self.measure(index)
+
     def made(self, index: int) -> None:
         """The app has stored a new snapshot, which is about to be recorded."""
         with self._guard:
@@ -220,6 +229,7 @@ class SnapshotCatalogue:
                 if index in self.spared:
                     return
             try:
+                self.wrapped.delete_copy(index)
                 self._app.delete_snapshot(index)
             except Exception:
                 log.exception("snapshot %d could not be deleted; the next start tries again", index)
@@ -312,6 +322,30 @@ class SnapshotCatalogue:
 
     # At the start
 
+    def return_copies(self, state: StoredState) -> None:
+        """Give a wrapper the recorded snapshots that it has kept only in memory. Call this before `recover` or `keep`.
+
+        A snapshot for which this fails counts as damaged later.
+        """
+        self.wrapped.delete_partial_copies()
+        copied = self.wrapped.copied_indexes()
+        for snapshot in state.snapshots:
+            if snapshot.index not in copied or self._is_readable(snapshot):
+                continue
+            try:
+                _compare(snapshot, *measure(self.wrapped.open_copy(snapshot.index)))
+                self._app.save_snapshot(self.wrapped.open_copy(snapshot.index), snapshot.index)
+            except Exception as error:
+                _raise_if_disk_full(snapshot, error)
+                log.error("the copy of snapshot %d can't be given to the app: %r", snapshot.index, error)
+
+    def _is_readable(self, snapshot: Snapshot) -> bool:
+        try:
+            self._check(snapshot)
+        except Exception:
+            return False
+        return True
+
     def recover(self, state: StoredState, skipped: Mapping[int, StorageError]) -> Snapshot | None:
         """Install the newest readable snapshot in the app, and return it.
 
@@ -380,7 +414,7 @@ class SnapshotCatalogue:
         self._recorded = {each.index: each for each in state.snapshots}
         if self.damaged:
             return  # the snapshots may be those of another log, which has recorded the same index
-        for index in self._app.list_snapshots():
+        for index in sorted({*self._app.list_snapshots(), *self.wrapped.copied_indexes()}):
             if index not in self._recorded and index not in self.spared:
                 log.info("snapshot %d was never recorded and is deleted", index)
                 self.delete(index)

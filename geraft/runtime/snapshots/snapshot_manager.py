@@ -29,6 +29,7 @@ from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
+from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.pool import ThreadPool
@@ -184,7 +185,12 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._events = events
         self._dispatcher = dispatcher
         self.catalogue = SnapshotCatalogue(
-            app, extension, forget=self._forget, found_damaged=self._found_damaged, failed=self._report_failure
+            app,
+            extension,
+            WrappedSnapshots(app, storage, applier.adapters),
+            forget=self._forget,
+            found_damaged=self._found_damaged,
+            failed=self._report_failure,
         )
         self.reading = self.catalogue.reading
         self.recover = self.catalogue.recover
@@ -347,6 +353,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def on_fetch_started(self, index: int) -> None:
         """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
         self.catalogue.on_fetch_started(index)
+
+    def securing(self, index: int) -> contextlib.AbstractContextManager[None]:
+        return self.catalogue.wrapped.securing(index)
 
     def discard(self, index: int, *, fetched: bool) -> None:
         """Delete a snapshot that will not be recorded. fetched: whether it was fetched from the leader, completely or
@@ -580,7 +589,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         The snapshot is read in the same way as when it is sent to a follower.
         """
         try:
-            size_bytes, checksum = self.catalogue.measure(index)
+            size_bytes, checksum = self.catalogue.measure_new(index)
             check_not_empty(self._app, self._adapters.all(), index, size_bytes, by_growth=by_growth)
         except Exception as error:
             self.failed(index, error, by_growth=by_growth)

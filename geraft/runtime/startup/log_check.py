@@ -193,7 +193,8 @@ class LogCheck:
 
     def _stored_snapshots(self) -> set[int]:
         app = self._parts.app
-        return set(app.list_snapshots()) if app.durable_snapshots else set()
+        copied = self._parts.snapshot_manager.catalogue.wrapped.copied_indexes()
+        return copied.union(app.list_snapshots() if app.durable_snapshots else ())
 
     def _snapshots_before_open(self) -> set[int]:
         """Return the snapshots that can be found without the locks of the store. Raises StorageLocked."""

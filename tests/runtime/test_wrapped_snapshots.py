@@ -1,0 +1,289 @@
+"""A node can restart from the snapshots of a wrapper, wherever the apps within the wrapper store them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, Wrapper
+from runtime_parts import QUICK, wait_until
+
+from geraft import FileRepository, MemoryRepository, RaftApp, RaftNode, SqliteStorage, to_raft_app
+from geraft.errors import SnapshotFailed, StorageCorrupt, StorageForeign
+from geraft.objects.app import ObjectApp
+from geraft.storage.snapshot_repositories import snapshot_files
+from geraft.structures import Structures
+from geraft.testing.cluster import free_addresses
+from geraft.testing.idle import wait_until_idle
+
+pytestmark = pytest.mark.slow
+
+CUTTING = replace(QUICK, trailing_entries=0)
+
+
+class Unplaced(Wrapper):
+    """Does not tell its app where the log is."""
+
+    def keep_beside(self, path: str) -> None:
+        pass
+
+
+class Shards(RaftApp):
+    """Passes each command to all its apps. Its snapshot has a line for each of them."""
+
+    def __init__(self, *apps: RaftApp) -> None:
+        self.apps = list(apps)
+
+    def process_read(self, request: bytes) -> bytes:
+        return b"\n".join(app.process_read(request) for app in self.apps)
+
+    def process_write(self, request: bytes, entry_index: int) -> bytes:
+        for app in self.apps:
+            app.process_write(request, entry_index)
+        return b""
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        for app in self.apps:
+            app.install_snapshot(snapshot_index)
+
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Any, snapshot_index: int) -> None:
+        for app in self.apps:
+            app.fold_snapshot(old_snapshot_index, requests, snapshot_index)
+
+    def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+        for app, line in zip(self.apps, b"".join(chunks).split(b"\n"), strict=True):
+            app.save_snapshot([line], snapshot_index)
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        yield b"\n".join(b"".join(app.open_snapshot(snapshot_index)) for app in self.apps)
+
+    def delete_snapshot(self, snapshot_index: int) -> None:
+        for app in self.apps:
+            app.delete_snapshot(snapshot_index)
+
+
+class PlacedShards(Shards):
+    def keep_beside(self, path: str) -> None:
+        for app in self.apps:
+            app.keep_beside(path)
+
+
+class Mirrored(PlacedShards):
+    """Its snapshot is that of the first app, and the others only run beside it."""
+
+    def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+        whole = b"".join(chunks)
+        for app in self.apps:
+            app.save_snapshot([whole], snapshot_index)
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        return self.apps[0].open_snapshot(snapshot_index)
+
+
+class Storing(CopyingWrapper):
+    """Stores the snapshots of its app by itself, beside the log."""
+
+    def keep_beside(self, path: str) -> None:
+        self.files = FileRepository(path)
+
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+        store_in_app = self.inner.copy_snapshot(snapshot_index)
+
+        def store() -> None:
+            assert store_in_app is not None
+            store_in_app()
+            self.files.save(snapshot_index, self.inner.open_snapshot(snapshot_index))
+
+        return store
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        return self.files.open(snapshot_index)
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        if snapshot_index is not None:
+            self.inner.save_snapshot(self.files.open(snapshot_index), snapshot_index)
+        self.inner.install_snapshot(snapshot_index)
+
+
+class Preloading(Storing):
+    """Also stores the snapshots by itself, but reads them from the memory of its app."""
+
+    def keep_beside(self, path: str) -> None:
+        super().keep_beside(path)
+        for index in self.files.indexes():
+            self.inner.save_snapshot(self.files.open(index), index)
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        return self.inner.open_snapshot(snapshot_index)
+
+
+def shards(kind: type[Shards], *prices: int) -> Shards:
+    return kind(*(to_raft_app(Orders(price)) for price in prices))
+
+
+def unplaced() -> RaftApp:
+    return Unplaced(to_raft_app(Orders()))
+
+
+def write_and_cut(node: RaftNode) -> bytes:
+    """Write until snapshots have replaced the start of the log, and return the state."""
+    for _ in range(3):
+        node.apply(b"")
+        node.take_snapshot()
+    wait_until(lambda: node.status().log_base_index > 0)
+    wait_until_idle(node)
+    return node.read(b"")
+
+
+def copies_in(directory: Path) -> dict[int, str]:
+    return snapshot_files(str(directory / "snapshots-wrapped"))
+
+
+IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
+    "without keep_beside": unplaced,
+    "with a repository in memory": lambda: Unplaced(to_raft_app(Orders(), MemoryRepository())),
+    "in a list": lambda: shards(Shards, 1),
+    "several in a list": lambda: shards(Shards, 1, 2),
+    "with files of its own": lambda: Preloading(to_raft_app(Orders())),
+}
+
+
+@pytest.mark.parametrize("make", IN_MEMORY.values(), ids=IN_MEMORY)
+def test_rule_44_snapshots_in_memory_survive_a_restart(tmp_path: Path, make: Callable[[], RaftApp]) -> None:
+    directory, state = Directory(tmp_path), None
+    for _ in range(2):
+        with directory.node(make(), config=CUTTING) as node:
+            assert state is None or node.read(b"") == state
+            state = write_and_cut(node)
+            wait_until(lambda: len(copies_in(tmp_path)) == 2)
+
+
+def test_rule_44_fetched_snapshot_in_memory_survives_a_restart(tmp_path: Path) -> None:
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+
+    def member(id: str) -> RaftNode:
+        return RaftNode(unplaced(), SqliteStorage(tmp_path / id / "log.db"), id=id, bootstrap=members, config=CUTTING)
+
+    with member("n1") as first, member("n2") as second:
+        write_and_cut(first)
+        state = write_and_cut(second)
+        with member("n3") as third:
+            wait_until(lambda: third.status().snapshot_index and third.read(b"", consistency="stale") == state)
+        with member("n3") as third:
+            assert third.status().snapshot_index
+            wait_until(lambda: third.read(b"", consistency="stale") == state)
+
+
+def test_wrapper_around_an_object_survives_a_restart(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+
+    class UnplacedCopying(Unplaced, CopyingWrapper):
+        pass
+
+    for count, kind in enumerate([UnplacedCopying, UnplacedCopying, CopyingWrapper, CopyingWrapper]):
+        with directory.node(kind(to_raft_app(ObjectApp(Structures))), config=CUTTING) as node:
+            notes = Structures.over(node).list("notes")
+            assert len(notes) == 3 * count
+            for _ in range(3):
+                notes.append("note")
+                node.take_snapshot()
+            wait_until(lambda: node.status().log_base_index > 0)
+
+
+def test_corrected_wrapper_takes_over_the_copies(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(unplaced(), config=CUTTING) as node:
+        state = write_and_cut(node)
+    with directory.node(HidingWrapper(to_raft_app(Orders())), config=CUTTING) as node:
+        assert node.read(b"") == state
+        write_and_cut(node)
+        wait_until(lambda: not copies_in(tmp_path))
+
+
+def test_wrapper_that_reads_its_own_files_gets_no_copies(tmp_path: Path) -> None:
+    with Directory(tmp_path).node(Storing(to_raft_app(Orders())), config=CUTTING) as node:
+        write_and_cut(node)
+    assert not (tmp_path / "snapshots-wrapped").exists()
+
+
+def test_wrong_copy_is_not_given_to_the_app(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(unplaced(), config=CUTTING) as node:
+        state = write_and_cut(node)
+    newest = max(copies_in(tmp_path))
+    FileRepository(tmp_path / "snapshots-wrapped").save(newest, [json.dumps({"1": 99}).encode()])
+    saved = []
+
+    class Watched(Unplaced):
+        def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+            saved.append(snapshot_index)
+            super().save_snapshot(chunks, snapshot_index)
+
+    with directory.node(Watched(to_raft_app(Orders()))) as node:
+        assert node.read(b"") == state
+    assert saved and newest not in saved
+
+
+def test_start_deletes_the_copies_that_a_crash_has_left(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(unplaced(), config=CUTTING) as node:
+        write_and_cut(node)
+        wait_until(lambda: len(copies_in(tmp_path)) == 2)
+    place = tmp_path / "snapshots-wrapped"
+    recorded = set(place.iterdir())
+    FileRepository(place).save(1, [b"{}"])
+    (place / "snapshot-00000000000000000002.temporary").touch()
+    with directory.node(unplaced()):
+        assert set(place.iterdir()) == recorded
+
+
+def test_copies_of_a_lost_log_are_kept(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(unplaced(), config=CUTTING) as node:
+        write_and_cut(node)
+    copies = copies_in(tmp_path)
+    for file in tmp_path.glob("log.db*"):
+        file.unlink()
+    with pytest.raises((StorageForeign, StorageCorrupt), match="Nothing was deleted"), directory.node(unplaced()):
+        pass
+    assert copies and copies_in(tmp_path) == copies
+
+
+def test_rule_44_snapshot_in_memory_is_rejected_if_the_log_has_no_directory(tmp_path: Path) -> None:
+    class Remote(SqliteStorage):
+        snapshots_path = ""
+
+    node = RaftNode(unplaced(), Remote(tmp_path / "log.db"), id="n1", bootstrap=Directory(tmp_path).members)
+    with node, pytest.raises(SnapshotFailed, match="a restart would lose the state"):
+        node.apply(b"")
+        node.take_snapshot()
+
+
+@pytest.mark.parametrize("kind", [PlacedShards, Mirrored])
+def test_rule_44_overwritten_snapshot_is_rejected(tmp_path: Path, kind: type[Shards]) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(shards(kind, 1, 2)) as node:
+        node.apply(b"")
+        state = node.read(b"")
+        with pytest.raises(SnapshotFailed, match="overwrite each other's snapshots"):
+            node.take_snapshot()
+    with directory.node(shards(kind, 1, 2)) as node:
+        assert node.read(b"") == state
+
+
+@pytest.mark.parametrize("is_mirrored", [False, True], ids=["in their own directories", "with equal snapshots"])
+def test_several_apps_that_do_not_disturb_each_other_have_snapshots(tmp_path: Path, is_mirrored: bool) -> None:
+    def make() -> RaftApp:
+        if is_mirrored:
+            return shards(Mirrored, 1, 1)
+        return PlacedShards(*(to_raft_app(Orders(price), FileRepository(tmp_path / str(price))) for price in (1, 2)))
+
+    directory = Directory(tmp_path)
+    with directory.node(make(), config=CUTTING) as node:
+        state = write_and_cut(node)
+    with directory.node(make()) as node:
+        assert node.read(b"") == state
