@@ -10,7 +10,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 from zlib import crc32
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
@@ -164,6 +164,18 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     return (TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
 
 
+class _FoldCopy(NamedTuple):
+    """A copy of the state that stands in for a fold.
+
+    make: the function that makes its snapshot.
+    command_count, last_index: the number of commands that the adapter had got, and the entry of the last one.
+    """
+
+    make: Callable[[], bytes | Iterable[bytes]]
+    command_count: int
+    last_index: int
+
+
 class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def __init__(self, app: SimpleRaftApp, repository: SnapshotRepository | None) -> None:
         self.app = app
@@ -173,7 +185,10 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self.reads_in_callers = app.reads_in_callers
         self._process_write = app.process_write  # looked up once, as it is called for every write
         self._copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, until they are stored
-        self._fold_copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, during a fold
+        self._fold_copies: dict[int, _FoldCopy] = {}  # by index, during a fold
+        self._command_count = 0
+        self._last_index = 0  # the entry of the last command
+        self._command_counts: dict[int | None, int] = {None: 0}  # the count at each snapshot, by index
         self._checksums: dict[int, int] = {}  # of the snapshots that this adapter has saved, by index
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
@@ -202,7 +217,6 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
         By then the node has locked its log. Before that, another process may still be using the directory.
         """
-        self._note_repository_use()
         if self._made is None:
             if self._beside:
                 self._made = FileRepository(self._beside)
@@ -229,19 +243,22 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
         if not self._is_announced:
             self._announce()
+        self._command_count += 1
+        self._last_index = entry_index
         answer = self._process_write(request, entry_index)
         if not isinstance(answer, tuple):
             return answer, MakeSnapshot.NONE
         if answer[1:] == (MakeSnapshot.COPY,):
             # This early for the sake of a wrapper without copy_snapshot(), whose node calls open_snapshot() next.
-            self._copies[entry_index] = self._copy()
+            self._copies[entry_index] = self._copy(entry_index)
         return answer
 
-    def _copy(self) -> Callable[[], bytes | Iterable[bytes]]:
+    def _copy(self, snapshot_index: int) -> Callable[[], bytes | Iterable[bytes]]:
         """Copy the state, and return the function that makes its snapshot.
 
         An error of the copy is raised by that function, because the node must not take it for an error of an entry.
         """
+        self._command_counts[snapshot_index] = self._command_count
         try:
             return _begin_snapshot(self.app)
         except (SystemExit, KeyboardInterrupt):
@@ -249,14 +266,19 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         except BaseException as error:
             return partial(_raise, error)
 
+    def _renew_copy(self, snapshot_index: int) -> None:
+        if snapshot_index in self._copies and self._command_counts.get(snapshot_index) != self._command_count:
+            self._copies[snapshot_index] = self._copy(snapshot_index)
+
     def _has_own_fold(self) -> bool:
         return overrides_fold(self.app)
 
     def _copy_for_fold(self, snapshot_index: int) -> contextlib.AbstractContextManager[None]:
-        return self._folding_with(self._copy(), snapshot_index)
+        command_count, last_index = self._command_count, self._last_index
+        return self._folding_with(_FoldCopy(self._copy(snapshot_index), command_count, last_index), snapshot_index)
 
     @contextlib.contextmanager
-    def _folding_with(self, copy: Callable[[], bytes | Iterable[bytes]], snapshot_index: int) -> Iterator[None]:
+    def _folding_with(self, copy: _FoldCopy, snapshot_index: int) -> Iterator[None]:
         self._fold_copies[snapshot_index] = copy
         try:
             yield
@@ -266,8 +288,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def _has_stored(self, snapshot_index: int) -> bool:
         return snapshot_index in self.repository.indexes()
 
-    def _stores_in_memory(self) -> bool:
-        return not self.repository.durable
+    def _has_snapshots_in_memory(self) -> bool:
+        return bool(self._checksums) and not self.repository.durable
 
     def _is_overwritten(self, snapshot_index: int) -> bool:
         if (saved := self._checksums.get(snapshot_index)) is None:
@@ -285,6 +307,9 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
     def begin_chunks(self, snapshot_index: int) -> Callable[[], Iterable[bytes]]:
         """Copy the app's state, and return a function that makes the chunks of its snapshot."""
+        self._announce_if_unowned()
+        self._renew_copy(snapshot_index)
+        self._command_counts[snapshot_index] = self._command_count
         make = self._copies.pop(snapshot_index, None) or _begin_snapshot(self.app)
         return lambda: _chunks_of(make())
 
@@ -294,6 +319,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
         self._announce()
+        self._command_counts, self._last_index = {snapshot_index: self._command_count}, 0
         if snapshot_index is not None:
             self.app.restore(b"".join(self.open_snapshot(snapshot_index)))
             return
@@ -304,13 +330,37 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
             raise
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
-        if (copy := self._fold_copies.get(snapshot_index)) is not None:
-            self.save_in_repository(snapshot_index, _chunks_of(copy()))
-            return
+        copy = self._fold_copies.get(snapshot_index)
+        if copy is None:
+            if self._is_announced and self._owner is None and not self._has_own_fold():
+                raise self._fold_refusal("calls it in another thread, so its node can't copy its state")
+            snapshot: bytes | Iterable[bytes] = self._fold(old_snapshot_index, requests)
+        elif copy.last_index == snapshot_index or self._has_all(copy, old_snapshot_index, requests):
+            snapshot = copy.make()
+        else:
+            # A wrapper has dropped commands, or will pass them on later. Only in the first case is the copy right.
+            snapshot = b"".join(_chunks_of(copy.make()))
+            if snapshot != self._fold(old_snapshot_index, requests):
+                raise self._fold_refusal("has not passed all commands on to it")
+        self.save_in_repository(snapshot_index, _chunks_of(snapshot))
+
+    def _has_all(self, copy: _FoldCopy, old_snapshot_index: int | None, requests: Sequence[bytes]) -> bool:
+        """Return whether the adapter had got as many commands since the old snapshot as the fold has."""
+        old_count = self._command_counts.get(old_snapshot_index)
+        return old_count is not None and copy.command_count - old_count >= len(requests)
+
+    def _fold(self, old_snapshot_index: int | None, requests: Sequence[bytes]) -> bytes:
         old = None if old_snapshot_index is None else b"".join(self.open_snapshot(old_snapshot_index))
-        self.save_in_repository(snapshot_index, _chunks_of(self.app.fold(old, requests)))
+        return self.app.fold(old, requests)
+
+    def _fold_refusal(self, reason: str) -> ConfigError:
+        name = type(self.app).__name__
+        return ConfigError(
+            f"the wrapper of {name} {reason}: implement copy_snapshot() in the wrapper, or override fold() in {name}"
+        )
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+        self._announce_if_unowned()
         self.save_in_repository(snapshot_index, chunks)
 
     def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
@@ -322,6 +372,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def delete_snapshot(self, snapshot_index: int) -> None:
         self._copies.pop(snapshot_index, None)
         self._checksums.pop(snapshot_index, None)
+        self._command_counts.pop(snapshot_index, None)
         self.repository.delete(snapshot_index)
 
     def list_snapshots(self) -> Sequence[int]:

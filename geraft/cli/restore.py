@@ -283,12 +283,12 @@ def _apply_later_entries(
         raise Failed(f"the {type(app).__name__} can't copy its state, so only a full backup can be restored: name one")
     with progress_bar("saving the state"):
         store()
-        with wrapped.securing(last.index):
-            size_bytes, checksum = measure(app.open_snapshot(last.index))
+        size_bytes, checksum = measure(app.open_snapshot(last.index))
     try:
         check_not_empty(app, adapters.all(), last.index, size_bytes)
     except NotImplementedError as error:
         raise Failed(f"the state of the {type(app).__name__} can't be saved, because {error}") from None
+    wrapped.secure(last.index)
     with progress_bar("loading the state"):
         app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
     if last.index > begin.index:
@@ -317,7 +317,7 @@ def _fill(
     from geraft.pages.snapshots.stream import MAGIC as DATABASES_MAGIC
     from geraft.replicated.cluster_state import restored_cluster_state
     from geraft.replicated.encoding import time_in_session_table
-    from geraft.replicated.simple_adapter import collect_adapters
+    from geraft.replicated.simple_adapter import SimpleAdapters
     from geraft.runtime.extension import extension_of
     from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
     from geraft.runtime.startup.app_check import AppCheck
@@ -330,12 +330,13 @@ def _fill(
     if not hasattr(app, "databases_directory") and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
         raise _missing_class(class_name_in(moment.chunks()))
     app.keep_beside(store.snapshots_path)
-    with contextlib.ExitStack() as stack:
-        adapters = stack.enter_context(collect_adapters())
-        wrapped = WrappedSnapshots(app, store, adapters)
+    adapters = SimpleAdapters()
+    wrapped = WrappedSnapshots(app, store, adapters)
+    with adapters.loading(), contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))
-        with progress_bar("copying the state", kept.size_bytes) as show, wrapped.securing(kept.index):
+        with progress_bar("copying the state", kept.size_bytes) as show:
             app.save_snapshot(counted(moment.chunks(), show), kept.index)
+            wrapped.secure(kept.index)
         with explain_state_errors(without_secrets(source)), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:

@@ -553,6 +553,7 @@ class DatabasesApp(TimedAppAdapter):
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
         """Store a full snapshot. If possible, its pages go straight into new data files, which spares a copy."""
+        self._announce_if_unowned()
         start, chunks = peek(chunks, len(MAGIC))
         if not (start.startswith(MAGIC) and self._may_refer()):
             self.kept_snapshots.save_full(snapshot_index, chunks)
@@ -574,6 +575,7 @@ class DatabasesApp(TimedAppAdapter):
         self.kept_snapshots.forget(snapshot_index)
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
+        self._announce()
         reference, chunks = split_reference(() if snapshot_index is None else super().open_snapshot(snapshot_index))
         snapshot = decode_snapshot(chunks)
         self.kept_snapshots.own_bytes = sum(map(len, snapshot.pieces))

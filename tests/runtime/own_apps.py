@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, cast
 
@@ -83,6 +84,24 @@ class HidingWrapper(Wrapper):
 
     def keep_beside(self, path: str) -> None:
         self.inner.keep_beside(path)
+
+
+def in_another_thread(call: Callable[..., Any], *arguments: object) -> Any:
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(call, *arguments).result()
+
+
+class PooledWrapper(Wrapper):
+    """Changes the state of its app in other threads."""
+
+    def process_write(self, request: bytes, entry_index: int) -> Any:
+        return in_another_thread(self.inner.process_write, request, entry_index)
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        in_another_thread(self.inner.install_snapshot, snapshot_index)
+
+    def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+        in_another_thread(self.inner.save_snapshot, list(chunks), snapshot_index)
 
 
 class Unfinished(RaftApp):

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
-from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, Unfinished, Wrapper
+from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, PooledWrapper, Unfinished, Wrapper
 from runtime_parts import QUICK, wait_until
 
-from geraft import RaftApp, SimpleRaftApp, to_raft_app
+from geraft import MakeSnapshot, RaftApp, Refused, SimpleRaftApp, to_raft_app
 from geraft.errors import SnapshotFailed
 from geraft.kv import KeyValueApp, delete
+from geraft.replicated.simple_adapter import SimpleAdapters
 from geraft.runtime.snapshots import snapshot_manager
 from geraft.sql import DatabaseApp
 from geraft.testing.idle import wait_until_idle
@@ -26,6 +29,7 @@ WRAPS: dict[str, Wrap] = {
     "alone": lambda app: app,
     "seven methods": lambda app: Wrapper(to_raft_app(app)),
     "behind a proxy": lambda app: HidingWrapper(to_raft_app(app)),
+    "in another thread": lambda app: PooledWrapper(to_raft_app(app)),
     "with copy_snapshot": lambda app: CopyingWrapper(to_raft_app(app)),
 }
 GROWTH = replace(QUICK, compaction_log_bytes=1)
@@ -57,6 +61,111 @@ def test_rule_44_app_is_copied_although_its_wrapper_installs_no_empty_state(tmp_
     app.restore(None)
     with Directory(tmp_path).node(wrapper := Lazy(to_raft_app(app))) as node:
         node.apply(b"")
+        assert b"".join(wrapper.open_snapshot(node.take_snapshot())) == app.snapshot()
+
+
+class Buffering(Wrapper):
+    """Passes the commands on only before a read."""
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        self.waiting: list[tuple[bytes, int]] = []
+        super().install_snapshot(snapshot_index)
+
+    def process_write(self, request: bytes, entry_index: int) -> bytes:
+        self.waiting.append((request, entry_index))
+        return b""
+
+    def process_read(self, request: bytes) -> bytes:
+        while self.waiting:
+            self.inner.process_write(*self.waiting.pop(0))
+        return super().process_read(request)
+
+
+def test_rule_44_app_that_lags_behind_its_wrapper_is_not_copied(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(Buffering(to_raft_app(Orders(price=80)))) as node:
+        for _ in range(2):
+            node.apply(b"")
+            with pytest.raises(SnapshotFailed, match="has not passed all commands on"):
+                node.take_snapshot()
+            state = node.read(b"")
+            node.take_snapshot()
+    with directory.node(Buffering(to_raft_app(Orders(price=80)))) as node:
+        assert node.read(b"") == state
+
+
+class Filtering(Wrapper):
+    """Refuses the command b"wrong" by itself, and leaves b"other" out of its app's writes and folds."""
+
+    def process_write(self, request: bytes, entry_index: int) -> bytes | tuple[bytes, MakeSnapshot]:
+        if request == b"wrong":
+            raise Refused("wrong")
+        return b"" if request == b"other" else super().process_write(request, entry_index)
+
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        super().fold_snapshot(old_snapshot_index, [one for one in requests if one != b"other"], snapshot_index)
+
+
+class Picky(Orders):
+    def process_write(self, request: bytes, entry_index: int) -> bytes:
+        if request == b"wrong":
+            raise Refused("wrong")
+        self.orders[str(len(self.orders))] = 1
+        return b""
+
+
+@pytest.mark.parametrize(
+    ("kind", "commands"), [(Orders, [b"", b"other"]), (Orders, [b"wrong", b""]), (Picky, [b"", b"wrong"])]
+)
+def test_app_whose_wrapper_drops_commands_is_copied(tmp_path: Path, kind: type[Orders], commands: list[bytes]) -> None:
+    directory, state = Directory(tmp_path), b""
+    for _ in range(2):
+        with directory.node(Filtering(to_raft_app(kind()))) as node:
+            assert node.read(b"") == state
+            wait_until_idle(node)  # so that each snapshot ends with a command
+            for _ in range(2):
+                for command in commands:
+                    with suppress(Refused):
+                        node.apply(command)
+                node.take_snapshot()
+            state = node.read(b"")
+
+
+@pytest.mark.parametrize("base", [Wrapper, CopyingWrapper])
+def test_rule_44_copy_holds_all_commands_of_its_entry(tmp_path: Path, base: type[Wrapper]) -> None:
+    class Asking(Picky):
+        def process_write(self, request: bytes, entry_index: int) -> Any:
+            return super().process_write(request, entry_index), MakeSnapshot(request.decode())
+
+    class Splitting(base):  # type: ignore[valid-type,misc]
+        def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+            for kind in MakeSnapshot.COPY, MakeSnapshot.NONE:
+                self.inner.process_write(kind.value.encode(), entry_index)
+            return b"", MakeSnapshot.COPY
+
+    directory = Directory(tmp_path)
+    with directory.node(Splitting(to_raft_app(Asking()))) as node:
+        node.apply(b"")
+        wait_until(lambda: node.status().snapshot_index)
+    with directory.node(Splitting(to_raft_app(Asking()))) as node:
+        assert node.read(b"") == b'{"0": 1, "1": 1}'
+
+
+def test_rule_44_app_whose_node_is_unknown_is_not_replayed(tmp_path: Path) -> None:
+    with Directory(tmp_path).node(wrapper := PooledWrapper(to_raft_app(Orders(price=80)))) as node:
+        with SimpleAdapters().loading(), SimpleAdapters().loading():  # as if two nodes had started at once
+            wrapper.install_snapshot(None)
+        node.apply(b"")
+        with pytest.raises(SnapshotFailed, match="calls it in another thread"):
+            node.take_snapshot()
+
+
+def test_rule_44_app_stays_with_its_node_while_another_node_loads_a_state(tmp_path: Path) -> None:
+    app = Orders(price=80)
+    with Directory(tmp_path).node(wrapper := PooledWrapper(to_raft_app(app))) as node:
+        node.apply(b"")
+        with SimpleAdapters().loading():
+            wrapper.save_snapshot([b"{}"], 1000)
         assert b"".join(wrapper.open_snapshot(node.take_snapshot())) == app.snapshot()
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
-from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, Wrapper
+from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, PooledWrapper, Wrapper
 from runtime_parts import QUICK, wait_until
 
 from geraft import FileRepository, MemoryRepository, RaftApp, RaftNode, SqliteStorage, to_raft_app
@@ -121,6 +122,21 @@ class Preloading(Storing):
         return self.inner.open_snapshot(snapshot_index)
 
 
+class Caching(Unplaced):
+    """Reads each snapshot from its app only once."""
+
+    def __init__(self, inner: RaftApp) -> None:
+        super().__init__(inner)
+        self.read_whole = cache(lambda index: b"".join(inner.open_snapshot(index)))
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        yield self.read_whole(snapshot_index)
+
+
+class UnplacedPooled(Unplaced, PooledWrapper):
+    pass
+
+
 def shards(kind: type[Shards], *prices: int) -> Shards:
     return kind(*(to_raft_app(Orders(price)) for price in prices))
 
@@ -148,7 +164,10 @@ IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "with a repository in memory": lambda: Unplaced(to_raft_app(Orders(), MemoryRepository())),
     "in a list": lambda: shards(Shards, 1),
     "several in a list": lambda: shards(Shards, 1, 2),
-    "with files of its own": lambda: Preloading(to_raft_app(Orders())),
+    "behind a cache": lambda: Caching(to_raft_app(Orders())),
+    "in another thread": lambda: UnplacedPooled(to_raft_app(Orders())),
+    "with files of its own": lambda: Storing(to_raft_app(Orders())),
+    "loaded from files of its own": lambda: Preloading(to_raft_app(Orders())),
 }
 
 
@@ -204,8 +223,8 @@ def test_corrected_wrapper_takes_over_the_copies(tmp_path: Path) -> None:
         wait_until(lambda: not copies_in(tmp_path))
 
 
-def test_wrapper_that_reads_its_own_files_gets_no_copies(tmp_path: Path) -> None:
-    with Directory(tmp_path).node(Storing(to_raft_app(Orders())), config=CUTTING) as node:
+def test_wrapper_that_forwards_the_place_gets_no_copies(tmp_path: Path) -> None:
+    with Directory(tmp_path).node(Wrapper(to_raft_app(Orders())), config=CUTTING) as node:
         write_and_cut(node)
     assert not (tmp_path / "snapshots-wrapped").exists()
 

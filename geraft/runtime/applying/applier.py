@@ -168,6 +168,7 @@ class Applier(WorkerThread):
         )
         self._installer = Installer(
             app,
+            adapters=self.adapters,
             app_disk=self._app_disk,
             batches=self.batches,
             progress=self._progress,
@@ -513,6 +514,8 @@ class Applier(WorkerThread):
             self._copy(index)
 
     def _copy(self, index: int) -> None:
+        for adapter in self.adapters.owned():
+            adapter._renew_copy(index)
         try:
             store = self._app.copy_snapshot(index)
         except Exception as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -86,9 +85,8 @@ class SnapshotMaker:
     def on_fetch_started(self, index: int) -> None:
         """The app is about to store a snapshot of the leader."""
 
-    def securing(self, index: int) -> AbstractContextManager[None]:
-        """Return the context in which the app stores that snapshot. Its end raises if a restart could not use it."""
-        return nullcontext()
+    def secure(self, index: int) -> None:
+        """The app has stored that snapshot. Raises if a restart could not use it."""
 
     def discard(self, index: int, *, fetched: bool) -> None:
         """The fetched snapshot will not be used, so the part that the app has stored can be deleted."""

@@ -146,11 +146,6 @@ class SnapshotCatalogue:
 
     # Changes
 
-    def measure_new(self, index: int) -> tuple[int, int]:
-        """Like `measure`, for a snapshot that the app has just made. Raises if a restart could not use it."""
-        with self.wrapped.securing(index):
-            return self.measure(index)
-
     def made(self, index: int) -> None:
         """The app has stored a new snapshot, which is about to be recorded."""
         with self._guard:

@@ -354,8 +354,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
         self.catalogue.on_fetch_started(index)
 
-    def securing(self, index: int) -> contextlib.AbstractContextManager[None]:
-        return self.catalogue.wrapped.securing(index)
+    def secure(self, index: int) -> None:
+        self.catalogue.wrapped.secure(index)
 
     def discard(self, index: int, *, fetched: bool) -> None:
         """Delete a snapshot that will not be recorded. fetched: whether it was fetched from the leader, completely or
@@ -589,8 +589,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         The snapshot is read in the same way as when it is sent to a follower.
         """
         try:
-            size_bytes, checksum = self.catalogue.measure_new(index)
+            size_bytes, checksum = self.catalogue.measure(index)
             check_not_empty(self._app, self._adapters.all(), index, size_bytes, by_growth=by_growth)
+            self.secure(index)
         except Exception as error:
             self.failed(index, error, by_growth=by_growth)
             self.catalogue.delete(index)

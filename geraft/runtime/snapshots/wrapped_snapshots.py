@@ -2,22 +2,20 @@
 
 A user's wrapper can leave the adapters within it without a safe place for their snapshots (docs/hazards.md, rule 44):
 - An adapter that keep_beside() does not reach stores them in memory. The node then keeps a copy of the wrapper's
-  snapshot beside its log, and gives the copy back to the wrapper at its next start.
+  snapshot beside its log, and gives the copy back to the wrapper at its next start. The wrapper may also store the
+  bytes by itself, but the node can't tell that from a cache.
 - Adapters that share a directory overwrite each other's files. The node then rejects the snapshot.
-
-Only the adapters that the wrapper's open_snapshot() uses count, because the wrapper may store the bytes by itself.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
 
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
-from geraft.replicated.simple_adapter import SimpleAdapter, SimpleAdapters, watch_repositories
+from geraft.replicated.simple_adapter import SimpleAdapter, SimpleAdapters
 from geraft.storage.base import RaftStorage
 from geraft.storage.node_files import wrapped_snapshots_path
 from geraft.storage.snapshot_repositories import FileRepository, snapshot_files
@@ -39,32 +37,20 @@ class WrappedSnapshots:
         self._directory = wrapped_snapshots_path(storage) if storage.durable else ""
         self._has_warned = False
 
-    @contextmanager
-    def securing(self, index: int) -> Iterator[None]:
-        """Watch the app while it saves or reads a new snapshot in this context, and then make that snapshot safe.
+    def secure(self, index: int) -> None:
+        """Make a snapshot safe that the app has just stored. Call this before the snapshot is recorded.
 
         Raises ConfigError if the snapshot may not replace the log, and StorageError if its copy can't be stored.
         """
-        with watch_repositories() as users:
-            yield
         if isinstance(self._app, SimpleAdapter):
             return  # it is no wrapper, so place_snapshots() has checked its repository
-        has_several = len(users.union(self._adapters.all())) > 1
-        overwritten = {user for user in users if has_several and user._is_overwritten(index)}
-        if overwritten or self._needs_copy(users):
-            self._secure(index, overwritten)
-
-    def _secure(self, index: int, overwritten: set[SimpleAdapter]) -> None:
-        with watch_repositories() as sources:
-            for _ in self._app.open_snapshot(index):
-                pass
-        name = type(self._app).__name__
-        if overwritten & sources:
+        adapters, name = self._adapters.all(), type(self._app).__name__
+        if len(adapters) > 1 and any(adapter._is_overwritten(index) for adapter in adapters):
             raise ConfigError(
                 f"the apps within {name} overwrite each other's snapshots: give each of them a directory of its own,"
                 " with to_raft_app(app, FileRepository(directory))"
             )
-        if not self._needs_copy(sources):
+        if not self._is_log_durable or not any(adapter._has_snapshots_in_memory() for adapter in adapters):
             return
         if not self._directory:
             raise ConfigError(
@@ -79,9 +65,6 @@ class WrappedSnapshots:
                 name,
                 self._directory,
             )
-
-    def _needs_copy(self, adapters: set[SimpleAdapter]) -> bool:
-        return self._is_log_durable and any(adapter._stores_in_memory() for adapter in adapters)
 
     def copied_indexes(self) -> set[int]:
         """Return the indexes of the copies. Changes nothing, so the log store need not be locked."""

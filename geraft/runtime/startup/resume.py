@@ -63,11 +63,12 @@ def restore_app(
 
     Return the newest snapshot that is not newer than the restored state.
     """
-    snapshot_manager.catalogue.return_copies(state)
-    skipped = extension.before_restore(state, partial(read_log, storage))
-    if applier.resume_from_app_disk(state):
-        return snapshot_manager.keep(state)
-    snapshot = snapshot_manager.recover(state, skipped)
+    with applier.adapters.loading():
+        snapshot_manager.catalogue.return_copies(state)
+        skipped = extension.before_restore(state, partial(read_log, storage))
+        if applier.resume_from_app_disk(state):
+            return snapshot_manager.keep(state)
+        snapshot = snapshot_manager.recover(state, skipped)
     applier.resume_from_snapshot(snapshot)
     return snapshot
 
