@@ -120,16 +120,7 @@ class SimpleRaftApp(AppBase, ABC):
         An override may call this implementation, which replays the commands in a new instance of the class, created
         without arguments. Each command gets entry index 0, and refused commands are skipped.
         """
-        try:
-            fresh = type(self)()
-        except TypeError as error:
-            raise TypeError(
-                f"{type(self).__name__} can't be created without arguments ({error}): override its method fold()"
-            ) from error
-        fresh.restore(old_snapshot)
-        for request in requests:
-            with contextlib.suppress(Refused):
-                fresh.process_write(request, 0)
+        fresh, _ = _replay(self, old_snapshot, requests)
         return fresh.snapshot()
 
 
@@ -164,16 +155,18 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     return (TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
 
 
+class _Counts(NamedTuple):
+    """The numbers of the commands that an app has applied, and that it has refused."""
+
+    applied: int
+    refused: int
+
+
 class _FoldCopy(NamedTuple):
-    """A copy of the state that stands in for a fold.
+    """A copy of the state that stands in for a fold. make: the function that makes its snapshot."""
 
-    make: the function that makes its snapshot.
-    command_count, last_index: the number of commands that the adapter had got, and the entry of the last one.
-    """
-
+    counts: _Counts
     make: Callable[[], bytes | Iterable[bytes]]
-    command_count: int
-    last_index: int
 
 
 class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
@@ -186,9 +179,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._process_write = app.process_write  # looked up once, as it is called for every write
         self._copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, until they are stored
         self._fold_copies: dict[int, _FoldCopy] = {}  # by index, during a fold
-        self._command_count = 0
-        self._last_index = 0  # the entry of the last command
-        self._command_counts: dict[int | None, int] = {None: 0}  # the count at each snapshot, by index
+        self._applied_count = self._refused_count = 0
+        self._counts_at: dict[int | None, _Counts] = {None: self._counts()}  # by the index of a snapshot
         self._checksums: dict[int, int] = {}  # of the snapshots that this adapter has saved, by index
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
@@ -243,9 +235,12 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
         if not self._is_announced:
             self._announce()
-        self._command_count += 1
-        self._last_index = entry_index
-        answer = self._process_write(request, entry_index)
+        try:
+            answer = self._process_write(request, entry_index)
+        except Refused:
+            self._refused_count += 1
+            raise
+        self._applied_count += 1
         if not isinstance(answer, tuple):
             return answer, MakeSnapshot.NONE
         if answer[1:] == (MakeSnapshot.COPY,):
@@ -253,12 +248,15 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
             self._copies[entry_index] = self._copy(entry_index)
         return answer
 
+    def _counts(self) -> _Counts:
+        return _Counts(self._applied_count, self._refused_count)
+
     def _copy(self, snapshot_index: int) -> Callable[[], bytes | Iterable[bytes]]:
         """Copy the state, and return the function that makes its snapshot.
 
         An error of the copy is raised by that function, because the node must not take it for an error of an entry.
         """
-        self._command_counts[snapshot_index] = self._command_count
+        self._counts_at[snapshot_index] = self._counts()
         try:
             return _begin_snapshot(self.app)
         except (SystemExit, KeyboardInterrupt):
@@ -267,15 +265,14 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
             return partial(_raise, error)
 
     def _renew_copy(self, snapshot_index: int) -> None:
-        if snapshot_index in self._copies and self._command_counts.get(snapshot_index) != self._command_count:
+        if snapshot_index in self._copies and self._counts_at.get(snapshot_index) != self._counts():
             self._copies[snapshot_index] = self._copy(snapshot_index)
 
     def _has_own_fold(self) -> bool:
         return overrides_fold(self.app)
 
     def _copy_for_fold(self, snapshot_index: int) -> contextlib.AbstractContextManager[None]:
-        command_count, last_index = self._command_count, self._last_index
-        return self._folding_with(_FoldCopy(self._copy(snapshot_index), command_count, last_index), snapshot_index)
+        return self._folding_with(_FoldCopy(self._counts(), self._copy(snapshot_index)), snapshot_index)
 
     @contextlib.contextmanager
     def _folding_with(self, copy: _FoldCopy, snapshot_index: int) -> Iterator[None]:
@@ -309,7 +306,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         """Copy the app's state, and return a function that makes the chunks of its snapshot."""
         self._announce_if_unowned()
         self._renew_copy(snapshot_index)
-        self._command_counts[snapshot_index] = self._command_count
+        self._counts_at[snapshot_index] = self._counts()
         make = self._copies.pop(snapshot_index, None) or _begin_snapshot(self.app)
         return lambda: _chunks_of(make())
 
@@ -319,7 +316,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
         self._announce()
-        self._command_counts, self._last_index = {snapshot_index: self._command_count}, 0
+        self._counts_at = {snapshot_index: self._counts()}
         if snapshot_index is not None:
             self.app.restore(b"".join(self.open_snapshot(snapshot_index)))
             return
@@ -330,34 +327,38 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
             raise
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
-        copy = self._fold_copies.get(snapshot_index)
-        if copy is None:
-            if self._is_announced and self._owner is None and not self._has_own_fold():
-                raise self._fold_refusal("calls it in another thread, so its node can't copy its state")
-            snapshot: bytes | Iterable[bytes] = self._fold(old_snapshot_index, requests)
-        elif copy.last_index == snapshot_index or self._has_all(copy, old_snapshot_index, requests):
-            snapshot = copy.make()
-        else:
-            # A wrapper has dropped commands, or will pass them on later. Only in the first case is the copy right.
-            snapshot = b"".join(_chunks_of(copy.make()))
-            if snapshot != self._fold(old_snapshot_index, requests):
-                raise self._fold_refusal("has not passed all commands on to it")
-        self.save_in_repository(snapshot_index, _chunks_of(snapshot))
+        if (copy := self._fold_copies.get(snapshot_index)) is not None:
+            self.save_in_repository(snapshot_index, self._checked_chunks(copy, old_snapshot_index, requests))
+            return
+        if self._is_announced and self._owner is None and not self._has_own_fold():
+            raise ConfigError(
+                f"the wrapper of {type(self.app).__name__} calls it in another thread, so its node can't copy its"
+                " state: implement copy_snapshot() in the wrapper"
+            )
+        self.save_in_repository(snapshot_index, _chunks_of(self.app.fold(self._whole(old_snapshot_index), requests)))
 
-    def _has_all(self, copy: _FoldCopy, old_snapshot_index: int | None, requests: Sequence[bytes]) -> bool:
-        """Return whether the adapter had got as many commands since the old snapshot as the fold has."""
-        old_count = self._command_counts.get(old_snapshot_index)
-        return old_count is not None and copy.command_count - old_count >= len(requests)
+    def _checked_chunks(self, copy: _FoldCopy, old_index: int | None, requests: Sequence[bytes]) -> Iterable[bytes]:
+        """Return the chunks of the copy. Raises ConfigError if it may lack commands of the fold.
 
-    def _fold(self, old_snapshot_index: int | None, requests: Sequence[bytes]) -> bytes:
-        old = None if old_snapshot_index is None else b"".join(self.open_snapshot(old_snapshot_index))
-        return self.app.fold(old, requests)
+        A wrapper may have dropped those commands, or may pass them on later. The adapter can't tell which, so it
+        accepts the copy only if a replay shows that they make no difference.
+        """
+        old = self._counts_at.get(old_index)
+        if old is not None and sum(copy.counts) - sum(old) >= len(requests):
+            return _chunks_of(copy.make())
+        replayed, applied_count = _replay(self.app, self._whole(old_index), requests)
+        if old is not None and copy.counts.applied - old.applied == applied_count:
+            return _chunks_of(copy.make())  # the app refuses the others
+        snapshot = b"".join(_chunks_of(copy.make()))
+        if snapshot != replayed.snapshot():
+            raise ConfigError(
+                f"the wrapper of {type(self.app).__name__} folds commands that it has not passed to its"
+                " process_write(): leave dropped commands out of the fold, or implement copy_snapshot() in the wrapper"
+            )
+        return _chunks_of(snapshot)
 
-    def _fold_refusal(self, reason: str) -> ConfigError:
-        name = type(self.app).__name__
-        return ConfigError(
-            f"the wrapper of {name} {reason}: implement copy_snapshot() in the wrapper, or override fold() in {name}"
-        )
+    def _whole(self, snapshot_index: int | None) -> bytes | None:
+        return None if snapshot_index is None else b"".join(self.open_snapshot(snapshot_index))
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
         self._announce_if_unowned()
@@ -372,7 +373,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def delete_snapshot(self, snapshot_index: int) -> None:
         self._copies.pop(snapshot_index, None)
         self._checksums.pop(snapshot_index, None)
-        self._command_counts.pop(snapshot_index, None)
+        self._counts_at.pop(snapshot_index, None)
         self.repository.delete(snapshot_index)
 
     def list_snapshots(self) -> Sequence[int]:
@@ -398,6 +399,23 @@ class TimedAppAdapter(_SimpleAppAdapter):
 def overrides_fold(app: SimpleRaftApp) -> bool:
     """Whether the app overrides fold."""
     return getattr(app.fold, "__func__", None) is not SimpleRaftApp.fold
+
+
+def _replay(app: SimpleRaftApp, snapshot: bytes | None, requests: Sequence[bytes]) -> tuple[SimpleRaftApp, int]:
+    """Replay the commands in a new instance of the app's class. Return it, and the number of commands it applied."""
+    try:
+        fresh = type(app)()
+    except TypeError as error:
+        raise TypeError(
+            f"{type(app).__name__} can't be created without arguments ({error}): override its method fold()"
+        ) from error
+    fresh.restore(snapshot)
+    applied_count = 0
+    for request in requests:
+        with contextlib.suppress(Refused):
+            fresh.process_write(request, 0)
+            applied_count += 1
+    return fresh, applied_count
 
 
 def _is_default_repository(repository: SnapshotRepository, path: str) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -86,7 +88,7 @@ def test_rule_44_app_that_lags_behind_its_wrapper_is_not_copied(tmp_path: Path) 
     with directory.node(Buffering(to_raft_app(Orders(price=80)))) as node:
         for _ in range(2):
             node.apply(b"")
-            with pytest.raises(SnapshotFailed, match="has not passed all commands on"):
+            with pytest.raises(SnapshotFailed, match="folds commands that it has not passed"):
                 node.take_snapshot()
             state = node.read(b"")
             node.take_snapshot()
@@ -95,12 +97,12 @@ def test_rule_44_app_that_lags_behind_its_wrapper_is_not_copied(tmp_path: Path) 
 
 
 class Filtering(Wrapper):
-    """Refuses the command b"wrong" by itself, and leaves b"other" out of its app's writes and folds."""
+    """Refuses b"wrong" by itself, drops b"ignored", and leaves b"other" out of its app's writes and folds."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes | tuple[bytes, MakeSnapshot]:
         if request == b"wrong":
             raise Refused("wrong")
-        return b"" if request == b"other" else super().process_write(request, entry_index)
+        return b"" if request in (b"other", b"ignored") else super().process_write(request, entry_index)
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
         super().fold_snapshot(old_snapshot_index, [one for one in requests if one != b"other"], snapshot_index)
@@ -110,25 +112,72 @@ class Picky(Orders):
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         if request == b"wrong":
             raise Refused("wrong")
-        self.orders[str(len(self.orders))] = 1
+        if request != b"ignored":
+            self.orders[str(len(self.orders))] = 1
         return b""
 
 
+class Unsteady(Picky):
+    """Has different snapshots for equal states, as an app that uses pickle may."""
+
+    def snapshot(self) -> bytes:
+        return json.dumps(self.orders, indent=len(self.orders) - self.restored_count).encode()
+
+    def restore(self, snapshot: bytes | None) -> None:
+        super().restore(snapshot)
+        self.restored_count = len(self.orders)
+
+    def process_read(self, request: bytes) -> bytes:
+        return super().snapshot()
+
+
 @pytest.mark.parametrize(
-    ("kind", "commands"), [(Orders, [b"", b"other"]), (Orders, [b"wrong", b""]), (Picky, [b"", b"wrong"])]
+    ("kind", "commands"), [(Orders, [b"", b"other"]), (Unsteady, [b"", b"wrong"]), (Picky, [b"", b"ignored"])]
 )
 def test_app_whose_wrapper_drops_commands_is_copied(tmp_path: Path, kind: type[Orders], commands: list[bytes]) -> None:
     directory, state = Directory(tmp_path), b""
     for _ in range(2):
         with directory.node(Filtering(to_raft_app(kind()))) as node:
             assert node.read(b"") == state
-            wait_until_idle(node)  # so that each snapshot ends with a command
             for _ in range(2):
                 for command in commands:
                     with suppress(Refused):
                         node.apply(command)
                 node.take_snapshot()
             state = node.read(b"")
+
+
+def test_rule_44_command_that_only_the_fold_would_apply_is_noticed(tmp_path: Path) -> None:
+    with Directory(tmp_path).node(Filtering(to_raft_app(Orders()))) as node:
+        with pytest.raises(Refused):
+            node.apply(b"wrong")
+        node.apply(b"")
+        node.apply(b"")
+        with pytest.raises(SnapshotFailed, match="leave dropped commands out of the fold"):
+            node.take_snapshot()
+
+
+def test_rule_44_app_is_not_copied_in_the_middle_of_a_command(tmp_path: Path) -> None:
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    class Slow(Orders):
+        def process_write(self, request: bytes, entry_index: int) -> Any:
+            if entry_index:  # not in a replay
+                has_begun.set()
+                assert may_end.wait(60)
+            return super().process_write(request, entry_index)
+
+    class Impatient(Wrapper):
+        def process_write(self, request: bytes, entry_index: int) -> bytes:
+            threading.Thread(target=self.inner.process_write, args=(request, entry_index)).start()
+            assert has_begun.wait(60)
+            return b""
+
+    with Directory(tmp_path).node(Impatient(to_raft_app(Slow()))) as node, ExitStack() as stack:
+        stack.callback(may_end.set)
+        node.apply(b"")
+        with pytest.raises(SnapshotFailed, match="folds commands that it has not passed"):
+            node.take_snapshot()
 
 
 @pytest.mark.parametrize("base", [Wrapper, CopyingWrapper])
