@@ -8,16 +8,16 @@ from __future__ import annotations
 import contextlib
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple, NoReturn
-from zlib import crc32
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.app_base import AppBase
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused, StorageError
-from geraft.replicated.simple_adapter import SimpleAdapter
+from geraft.replicated.simple_adapter import NodeUnknown, SimpleAdapter
 from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of
 from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
@@ -48,6 +48,8 @@ __all__ = [
 ]
 
 log = Logger(__name__)
+
+_NO_SNAPSHOT = MakeSnapshot.NONE  # looked up once, as each write needs it
 
 
 class SimpleRaftApp(AppBase, ABC):
@@ -181,7 +183,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._fold_copies: dict[int, _FoldCopy] = {}  # by index, during a fold
         self._applied_count = self._refused_count = 0
         self._counts_at: dict[int | None, _Counts] = {None: self._counts()}  # by the index of a snapshot
-        self._checksums: dict[int, int] = {}  # of the snapshots that this adapter has saved, by index
+        self._displaced = MemoryRepository()  # the snapshots whose place another adapter of the node has taken
+        self._memory_reads: Counter[int] = Counter()  # by the index of a snapshot
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
@@ -217,23 +220,38 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         return self._made
 
     def save_in_repository(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        """Save the snapshot, and note its checksum for _is_overwritten()."""
-        checksum = 0
+        """Save the snapshot. If that would overwrite the snapshot of another app within a wrapper, keep it in memory.
 
-        def summed() -> Iterator[bytes]:
-            nonlocal checksum
-            for chunk in chunks:
-                checksum = crc32(chunk, checksum)
-                yield chunk
+        The node then stores a copy, if the wrapper's snapshot needs these bytes (runtime/snapshots/wrapped_snapshots).
+        """
+        place = _place_of(self.repository)
+        if all(adapters.claim(self, place, snapshot_index) for adapters in self._nodes):
+            self.repository.save(snapshot_index, chunks)
+            self._displaced.delete(snapshot_index)
+        else:
+            self._displaced.save(snapshot_index, chunks)
 
-        self.repository.save(snapshot_index, summed())
-        self._checksums[snapshot_index] = checksum
+    def open_in_repository(self, snapshot_index: int) -> Iterator[bytes]:
+        """Return the chunks that save_in_repository() has got."""
+        is_displaced = self._is_displaced(snapshot_index)
+        if is_displaced or not self.repository.durable:
+            self._memory_reads[snapshot_index] += 1
+        return (self._displaced if is_displaced else self.repository).open(snapshot_index)
+
+    def _is_displaced(self, snapshot_index: int) -> bool:
+        """Return whether the repository has other bytes than this adapter has saved, because another was first."""
+        if snapshot_index not in self._displaced.indexes():
+            return False
+        try:
+            return b"".join(self.repository.open(snapshot_index)) != b"".join(self._displaced.open(snapshot_index))
+        except (StorageError, OSError):
+            return True
 
     def process_read(self, request: bytes) -> bytes:
         return self.app.process_read(request)
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
-        if not self._is_announced:
+        if not self._nodes:
             self._announce()
         try:
             answer = self._process_write(request, entry_index)
@@ -242,7 +260,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
             raise
         self._applied_count += 1
         if not isinstance(answer, tuple):
-            return answer, MakeSnapshot.NONE
+            return answer, _NO_SNAPSHOT
         if answer[1:] == (MakeSnapshot.COPY,):
             # This early for the sake of a wrapper without copy_snapshot(), whose node calls open_snapshot() next.
             self._copies[entry_index] = self._copy(entry_index)
@@ -285,19 +303,14 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def _has_stored(self, snapshot_index: int) -> bool:
         return snapshot_index in self.repository.indexes()
 
-    def _has_snapshots_in_memory(self) -> bool:
-        return bool(self._checksums) and not self.repository.durable
+    def _has_in_memory(self, snapshot_index: int) -> bool:
+        return snapshot_index in (self._displaced if self.repository.durable else self.repository).indexes()
 
-    def _is_overwritten(self, snapshot_index: int) -> bool:
-        if (saved := self._checksums.get(snapshot_index)) is None:
-            return False
-        checksum = 0
-        try:
-            for chunk in self.repository.open(snapshot_index):
-                checksum = crc32(chunk, checksum)
-        except (StorageError, OSError):
-            return False  # a wrapper may have moved the file to a place of its own
-        return checksum != saved
+    def _count_memory_reads(self, snapshot_index: int) -> int:
+        return self._memory_reads[snapshot_index]
+
+    def _has_plain_repository(self) -> bool:
+        return type(self.repository) in (FileRepository, MemoryRepository)
 
     def _geraft_extension(self, outer: object) -> NodeExtension:
         return extension_of(self.app, outer)
@@ -330,11 +343,13 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         if (copy := self._fold_copies.get(snapshot_index)) is not None:
             self.save_in_repository(snapshot_index, self._checked_chunks(copy, old_snapshot_index, requests))
             return
-        if self._is_announced and self._owner is None and not self._has_own_fold():
-            raise ConfigError(
+        if len(self._nodes) > 1 and not self._has_own_fold():
+            error = NodeUnknown(
                 f"the wrapper of {type(self.app).__name__} calls it in another thread, so its node can't copy its"
-                " state: implement copy_snapshot() in the wrapper"
+                " state: let this error pass, or implement copy_snapshot() in the wrapper"
             )
+            error.adapter = self
+            raise error
         self.save_in_repository(snapshot_index, _chunks_of(self.app.fold(self._whole(old_snapshot_index), requests)))
 
     def _checked_chunks(self, copy: _FoldCopy, old_index: int | None, requests: Sequence[bytes]) -> Iterable[bytes]:
@@ -368,13 +383,16 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         make = self._copies.pop(snapshot_index, None)
         if make is not None:
             self.save_in_repository(snapshot_index, _chunks_of(make()))
-        return self.repository.open(snapshot_index)
+        return self.open_in_repository(snapshot_index)
 
     def delete_snapshot(self, snapshot_index: int) -> None:
         self._copies.pop(snapshot_index, None)
-        self._checksums.pop(snapshot_index, None)
+        self._memory_reads.pop(snapshot_index, None)
         self._counts_at.pop(snapshot_index, None)
+        self._displaced.delete(snapshot_index)
         self.repository.delete(snapshot_index)
+        for adapters in self._nodes:
+            adapters.release(_place_of(self.repository), snapshot_index)
 
     def list_snapshots(self) -> Sequence[int]:
         return self.repository.indexes()
@@ -425,6 +443,13 @@ def _is_default_repository(repository: SnapshotRepository, path: str) -> bool:
     """
     is_plain = type(repository) is FileRepository
     return is_plain and bool(path) and os.path.realpath(repository.local_directory) == os.path.realpath(path)
+
+
+def _place_of(repository: SnapshotRepository) -> Hashable:
+    """Return a value that is equal for repositories that are known to store their snapshots in the same place."""
+    if repository.local_directory:
+        return os.path.realpath(repository.local_directory)
+    return str(repository.url) if isinstance(repository, FsspecRepository) else id(repository)
 
 
 def _begin_snapshot(app: SimpleRaftApp) -> Callable[[], bytes | Iterable[bytes]]:

@@ -283,12 +283,12 @@ def _apply_later_entries(
         raise Failed(f"the {type(app).__name__} can't copy its state, so only a full backup can be restored: name one")
     with progress_bar("saving the state"):
         store()
-        size_bytes, checksum = measure(app.open_snapshot(last.index))
+        with wrapped.securing(last.index):
+            size_bytes, checksum = measure(app.open_snapshot(last.index))
     try:
         check_not_empty(app, adapters.all(), last.index, size_bytes)
     except NotImplementedError as error:
         raise Failed(f"the state of the {type(app).__name__} can't be saved, because {error}") from None
-    wrapped.secure(last.index)
     with progress_bar("loading the state"):
         app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
     if last.index > begin.index:

@@ -155,7 +155,9 @@ class DatabasesApp(TimedAppAdapter):
         self._use_directory(path and databases_path(path))
 
     def _use_directory(self, path: str) -> None:
-        self.kept_snapshots = KeptSnapshots(lambda: self.repository, self.save_in_repository, lambda: self._files.path)
+        self.kept_snapshots = KeptSnapshots(
+            self.list_snapshots, self.open_in_repository, self.save_in_repository, lambda: self._files.path
+        )
         self._files: PageStores = PageStores(path, self.kept_snapshots.needed_paths)
         self._upkeep = FileUpkeep(self._files, self.kept_snapshots, self._beside)
 

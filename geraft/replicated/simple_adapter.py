@@ -8,18 +8,28 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from weakref import ref
+
+from geraft.errors import ConfigError
+
+
+class NodeUnknown(ConfigError):
+    """An adapter can't fold, because no node has known that it must copy this adapter's state.
+
+    The error reaches the node that has asked for the fold, which thereby learns that the adapter is its own.
+    """
+
+    adapter: SimpleAdapter
 
 
 class SimpleAdapter(ABC):
     """A RaftApp that runs a SimpleRaftApp."""
 
-    _is_announced = False
-    _owner: SimpleAdapters | None = None
-    """The adapters of the node that runs this adapter. None for an announced adapter means one of several nodes."""
+    _nodes: tuple[SimpleAdapters, ...] = ()
+    """The adapters of the node that runs this adapter. There are several as long as that node is uncertain."""
 
     def _announce(self) -> None:
         """Add this adapter to those of the applier that is calling it, if any.
@@ -28,17 +38,18 @@ class SimpleAdapter(ABC):
         loading a state.
         """
         present = present_adapters.get()
-        if callers := [present] if present is not None else list(_loading):
-            for adapters in callers:
-                adapters.add(self)
-            if self._owner not in callers:
-                self._owner = callers[0] if len(callers) == 1 else None
-            self._is_announced = True
+        if callers := (present,) if present is not None else tuple(_loading):
+            self._belong_to(tuple(caller for caller in callers if caller in self._nodes) or callers)
 
     def _announce_if_unowned(self) -> None:
         """Like _announce(), for a method that a wrapper may also call outside the applier."""
-        if self._owner is None:
+        if len(self._nodes) != 1:
             self._announce()
+
+    def _belong_to(self, nodes: tuple[SimpleAdapters, ...]) -> None:
+        for adapters in nodes:
+            adapters.add(self)
+        self._nodes = nodes
 
     @abstractmethod
     def _has_own_fold(self) -> bool:
@@ -60,12 +71,16 @@ class SimpleAdapter(ABC):
         """Return whether the snapshot of this index is one of the SimpleRaftApp."""
 
     @abstractmethod
-    def _has_snapshots_in_memory(self) -> bool:
-        """Return whether this adapter has saved snapshots that the end of the process would lose."""
+    def _has_in_memory(self, snapshot_index: int) -> bool:
+        """Return whether this adapter has a snapshot of this index that the end of the process would lose."""
 
     @abstractmethod
-    def _is_overwritten(self, snapshot_index: int) -> bool:
-        """Return whether the repository has other bytes for this index than this adapter has saved there."""
+    def _count_memory_reads(self, snapshot_index: int) -> int:
+        """Return how often such a snapshot has been opened."""
+
+    @abstractmethod
+    def _has_plain_repository(self) -> bool:
+        """Return whether the repository is known to store the bytes as they are. Any other may encrypt them."""
 
 
 class SimpleAdapters:
@@ -73,19 +88,37 @@ class SimpleAdapters:
 
     def __init__(self) -> None:
         self._references: set[ref[SimpleAdapter]] = set()
+        self._claims: dict[tuple[Hashable, int], ref[SimpleAdapter]] = {}
 
     def add(self, adapter: SimpleAdapter) -> None:
         self._references.add(ref(adapter, self._references.discard))
 
     def all(self) -> list[SimpleAdapter]:
-        return [adapter for reference in self._references.copy() if (adapter := reference()) is not None]
+        adapters = (reference() for reference in self._references.copy())
+        return [adapter for adapter in adapters if adapter is not None and self in adapter._nodes]
 
     def owned(self) -> list[SimpleAdapter]:
         """Return those that certainly belong to this node, so that its applier may copy their states."""
-        return [adapter for adapter in self.all() if adapter._owner is self]
+        return [adapter for adapter in self.all() if len(adapter._nodes) == 1]
 
     def without_own_fold(self) -> list[SimpleAdapter]:
         return [adapter for adapter in self.owned() if not adapter._has_own_fold()]
+
+    def adopt_from(self, error: BaseException) -> bool:
+        """If NodeUnknown has made this node's fold fail, take its adapter for this node's own, and return True."""
+        for cause in (error, error.__cause__, error.__context__):
+            if isinstance(cause, NodeUnknown) and cause.adapter not in self.owned():
+                cause.adapter._belong_to((self,))
+                return True
+        return False
+
+    def claim(self, adapter: SimpleAdapter, place: Hashable, snapshot_index: int) -> bool:
+        """Return whether the adapter may save a snapshot in the place, which is so unless another has been first."""
+        return self._claims.setdefault((place, snapshot_index), ref(adapter))() in (adapter, None)
+
+    def release(self, place: Hashable, snapshot_index: int) -> None:
+        """Note that the place has no snapshot of this index any more."""
+        self._claims.pop((place, snapshot_index), None)
 
     @contextmanager
     def loading(self) -> Iterator[None]:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from cli_processes import assert_one_line, run_here
+from cli_processes import run_here
 
 from geraft import MakeSnapshot, RaftApp, RaftNode, SimpleRaftApp, SqliteStorage, to_raft_app
 from geraft.testing.cluster import free_addresses
@@ -67,8 +67,8 @@ class Placed(InList):
         self.apps[0].keep_beside(path)
 
 
-class Overwriting(Placed):
-    """Has a second app, which stores other bytes in the same directory."""
+class Sharing(Placed):
+    """Has a second app, which is the first to store other bytes in the same directory."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,8 +79,8 @@ class Overwriting(Placed):
         self.second.keep_beside(path)
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
-        super().save_snapshot(chunks, snapshot_index)
         self.second.save_snapshot([b"other"], snapshot_index)
+        super().save_snapshot(chunks, snapshot_index)
 
 
 class Site:
@@ -117,8 +117,9 @@ def test_rule_44_restored_wrapper_has_its_state(
         assert node.read(b"") == content
 
 
-def test_rule_44_overwritten_snapshot_is_not_restored(tmp_path: Path) -> None:
-    done = run_here(*Site(tmp_path, Placed, b"later").restore_command(Overwriting))
-    assert done.returncode != 0 and "overwrite each other's snapshots" in done.stderr
-    assert_one_line(done.stderr)
-    assert not (tmp_path / "new").exists()
+def test_rule_44_restored_apps_do_not_overwrite_each_other(tmp_path: Path) -> None:
+    site = Site(tmp_path, Placed, b"later")
+    done = run_here(*site.restore_command(Sharing))
+    assert done.returncode == 0, done.stderr
+    with site.node("new", Sharing) as node:
+        assert node.read(b"") == b"saved"

@@ -11,7 +11,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, PooledWrapper, Unfinished, Wrapper
+from own_apps import (
+    CopyingWrapper,
+    Directory,
+    HidingWrapper,
+    Orders,
+    PooledWrapper,
+    Unfinished,
+    Wrapper,
+    in_another_thread,
+)
 from runtime_parts import QUICK, wait_until
 
 from geraft import MakeSnapshot, RaftApp, Refused, SimpleRaftApp, to_raft_app
@@ -200,13 +209,31 @@ def test_rule_44_copy_holds_all_commands_of_its_entry(tmp_path: Path, base: type
         assert node.read(b"") == b'{"0": 1, "1": 1}'
 
 
-def test_rule_44_app_whose_node_is_unknown_is_not_replayed(tmp_path: Path) -> None:
-    with Directory(tmp_path).node(wrapper := PooledWrapper(to_raft_app(Orders(price=80)))) as node:
+class PooledFold(PooledWrapper):
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        in_another_thread(self.inner.fold_snapshot, old_snapshot_index, requests, snapshot_index)
+
+
+class Explaining(PooledWrapper):
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        try:
+            self.inner.fold_snapshot(old_snapshot_index, requests, snapshot_index)
+        except Exception as error:
+            raise RuntimeError("the fold failed") from error
+
+
+@pytest.mark.parametrize("is_requested", [True, False], ids=["take_snapshot", "MakeSnapshot.FOLD"])
+@pytest.mark.parametrize("kind", [PooledWrapper, PooledFold, Explaining])
+def test_rule_44_app_whose_node_is_unknown_is_copied(tmp_path: Path, kind: type[Wrapper], is_requested: bool) -> None:
+    app = Orders(price=80)
+    with Directory(tmp_path).node(wrapper := kind(to_raft_app(app))) as node:
         with SimpleAdapters().loading(), SimpleAdapters().loading():  # as if two nodes had started at once
             wrapper.install_snapshot(None)
-        node.apply(b"")
-        with pytest.raises(SnapshotFailed, match="calls it in another thread"):
+        node.apply(b"" if is_requested else b"fold")
+        if is_requested:
             node.take_snapshot()
+        wait_until(lambda: node.status().snapshot_index)
+        assert b"".join(wrapper.open_snapshot(node.status().snapshot_index)) == app.snapshot()
 
 
 def test_rule_44_app_stays_with_its_node_while_another_node_loads_a_state(tmp_path: Path) -> None:

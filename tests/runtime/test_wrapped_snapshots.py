@@ -26,6 +26,23 @@ pytestmark = pytest.mark.slow
 CUTTING = replace(QUICK, trailing_entries=0)
 
 
+class Reversing(FileRepository):
+    """Stands for a repository that encrypts."""
+
+    def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
+        super().save(snapshot_index, [b"".join(chunks)[::-1]])
+
+    def open(self, snapshot_index: int) -> Iterator[bytes]:
+        yield b"".join(super().open(snapshot_index))[::-1]
+
+
+class Indenting(Orders):
+    """Writes other bytes for the same state."""
+
+    def snapshot(self) -> bytes:
+        return json.dumps(self.orders, indent=1).replace("\n", "").encode()
+
+
 class Unplaced(Wrapper):
     """Does not tell its app where the log is."""
 
@@ -85,6 +102,13 @@ class Mirrored(PlacedShards):
         return self.apps[0].open_snapshot(snapshot_index)
 
 
+class Shadowed(Mirrored):
+    """Its snapshot is that of the last app."""
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        return self.apps[-1].open_snapshot(snapshot_index)
+
+
 class Storing(CopyingWrapper):
     """Stores the snapshots of its app by itself, beside the log."""
 
@@ -108,6 +132,11 @@ class Storing(CopyingWrapper):
         if snapshot_index is not None:
             self.inner.save_snapshot(self.files.open(snapshot_index), snapshot_index)
         self.inner.install_snapshot(snapshot_index)
+
+
+class Encrypting(Storing):
+    def keep_beside(self, path: str) -> None:
+        self.files = Reversing(path)
 
 
 class Preloading(Storing):
@@ -159,6 +188,10 @@ def copies_in(directory: Path) -> dict[int, str]:
     return snapshot_files(str(directory / "snapshots-wrapped"))
 
 
+def files_with(text: bytes, directory: Path) -> list[Path]:
+    return [path for path in directory.rglob("*") if path.is_file() and text in path.read_bytes()]
+
+
 IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "without keep_beside": unplaced,
     "with a repository in memory": lambda: Unplaced(to_raft_app(Orders(), MemoryRepository())),
@@ -166,7 +199,7 @@ IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "several in a list": lambda: shards(Shards, 1, 2),
     "behind a cache": lambda: Caching(to_raft_app(Orders())),
     "in another thread": lambda: UnplacedPooled(to_raft_app(Orders())),
-    "with files of its own": lambda: Storing(to_raft_app(Orders())),
+    "several in one directory": lambda: shards(PlacedShards, 1, 2, 3),
     "loaded from files of its own": lambda: Preloading(to_raft_app(Orders())),
 }
 
@@ -181,11 +214,13 @@ def test_rule_44_snapshots_in_memory_survive_a_restart(tmp_path: Path, make: Cal
             wait_until(lambda: len(copies_in(tmp_path)) == 2)
 
 
-def test_rule_44_fetched_snapshot_in_memory_survives_a_restart(tmp_path: Path) -> None:
+@pytest.mark.parametrize("shape", ["without keep_beside", "behind a cache", "several in one directory"])
+def test_rule_44_fetched_snapshot_in_memory_survives_a_restart(tmp_path: Path, shape: str) -> None:
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
 
     def member(id: str) -> RaftNode:
-        return RaftNode(unplaced(), SqliteStorage(tmp_path / id / "log.db"), id=id, bootstrap=members, config=CUTTING)
+        storage = SqliteStorage(tmp_path / id / "log.db")
+        return RaftNode(IN_MEMORY[shape](), storage, id=id, bootstrap=members, config=CUTTING)
 
     with member("n1") as first, member("n2") as second:
         write_and_cut(first)
@@ -227,6 +262,35 @@ def test_wrapper_that_forwards_the_place_gets_no_copies(tmp_path: Path) -> None:
     with Directory(tmp_path).node(Wrapper(to_raft_app(Orders())), config=CUTTING) as node:
         write_and_cut(node)
     assert not (tmp_path / "snapshots-wrapped").exists()
+
+
+def test_wrapper_that_stores_by_itself_gets_no_plain_copy(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(Encrypting(to_raft_app(Orders())), config=CUTTING) as node:
+        state = write_and_cut(node)
+    with directory.node(Encrypting(to_raft_app(Orders()))) as node:
+        assert node.read(b"") == state
+    assert not files_with(state, tmp_path)
+
+
+def test_snapshot_is_not_copied_past_a_repository_that_may_encrypt(tmp_path: Path) -> None:
+    wrapper = Shards(*(to_raft_app(Orders(price), Reversing(tmp_path / "shared")) for price in (1, 2)))
+    with Directory(tmp_path).node(wrapper) as node:
+        node.apply(b"")
+        with pytest.raises(SnapshotFailed, match="give each app a directory"):
+            node.take_snapshot()
+        assert not files_with(node.read(b""), tmp_path)
+
+
+def test_rule_44_snapshot_is_copied_at_a_second_attempt_that_a_cache_answers(tmp_path: Path) -> None:
+    (obstacle := tmp_path / "snapshots-wrapped").touch()
+    with Directory(tmp_path).node(Caching(to_raft_app(Orders()))) as node:
+        node.apply(b"")
+        wait_until_idle(node)
+        with pytest.raises(SnapshotFailed):
+            node.take_snapshot()
+        obstacle.unlink()
+        assert node.take_snapshot() in copies_in(tmp_path)
 
 
 def test_wrong_copy_is_not_given_to_the_app(tmp_path: Path) -> None:
@@ -282,23 +346,20 @@ def test_rule_44_snapshot_in_memory_is_rejected_if_the_log_has_no_directory(tmp_
         node.take_snapshot()
 
 
-@pytest.mark.parametrize("kind", [PlacedShards, Mirrored])
-def test_rule_44_overwritten_snapshot_is_rejected(tmp_path: Path, kind: type[Shards]) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(shards(kind, 1, 2)) as node:
-        node.apply(b"")
-        state = node.read(b"")
-        with pytest.raises(SnapshotFailed, match="overwrite each other's snapshots"):
-            node.take_snapshot()
-    with directory.node(shards(kind, 1, 2)) as node:
-        assert node.read(b"") == state
+@pytest.mark.parametrize("kind", [Mirrored, Shadowed])
+def test_apps_in_one_directory_may_write_other_bytes_for_the_same_state(tmp_path: Path, kind: type[Shards]) -> None:
+    directory, state = Directory(tmp_path), None
+    for _ in range(3):
+        with directory.node(kind(to_raft_app(Orders()), to_raft_app(Indenting())), config=CUTTING) as node:
+            assert state is None or node.read(b"") == state
+            state = write_and_cut(node)
 
 
 @pytest.mark.parametrize("is_mirrored", [False, True], ids=["in their own directories", "with equal snapshots"])
 def test_several_apps_that_do_not_disturb_each_other_have_snapshots(tmp_path: Path, is_mirrored: bool) -> None:
     def make() -> RaftApp:
         if is_mirrored:
-            return shards(Mirrored, 1, 1)
+            return shards(Shadowed, 1, 1)
         return PlacedShards(*(to_raft_app(Orders(price), FileRepository(tmp_path / str(price))) for price in (1, 2)))
 
     directory = Directory(tmp_path)
@@ -306,3 +367,4 @@ def test_several_apps_that_do_not_disturb_each_other_have_snapshots(tmp_path: Pa
         state = write_and_cut(node)
     with directory.node(make()) as node:
         assert node.read(b"") == state
+    assert not copies_in(tmp_path)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from geraft.common.platform import sync_file
@@ -15,7 +15,6 @@ from geraft.pages.files.open_files import mark_damaged, opening_errors, storage_
 from geraft.pages.files.version import Version
 from geraft.pages.snapshots.checksums import Measure, PageMeasures
 from geraft.pages.snapshots.references import Reference, sizes_by_path, split_reference
-from geraft.storage.snapshot_repositories import SnapshotRepository
 
 
 class PendingReference:
@@ -29,17 +28,19 @@ class KeptSnapshots:
     """The snapshots in a repository. Any thread may use it, unless a method says otherwise. All methods raise
     StorageError.
 
-    repository, directory: functions that return the repository, and the directory of the page stores.
-    save: a function that saves the chunks of a snapshot in that repository.
+    indexes, open, save: functions that work like the methods of that repository.
+    directory: a function that returns the directory of the page stores.
     """
 
     def __init__(
         self,
-        repository: Callable[[], SnapshotRepository],
+        indexes: Callable[[], Sequence[int]],
+        open: Callable[[int], Iterator[bytes]],
         save: Callable[[int, Iterable[bytes]], None],
         directory: Callable[[], str],
     ) -> None:
-        self._repository = repository
+        self._indexes = indexes
+        self._open = open
         self._save = save
         self._directory = directory
         self._is_loaded = False
@@ -59,9 +60,9 @@ class KeptSnapshots:
         """
         if self._is_loaded:
             return
-        for index in self._repository().indexes():
+        for index in self._indexes():
             try:
-                self.note(index, split_reference(self._repository().open(index))[0])
+                self.note(index, split_reference(self._open(index))[0])
             except Exception:  # a user's repository may raise anything, and the node may not need this snapshot
                 self._synced[index] = {found.path: 0 for found in files}
         self._is_loaded = True
@@ -133,7 +134,7 @@ class KeptSnapshots:
         """Return the size and the CRC-32 that a reference has in the full format; None for a full snapshot."""
         if self._references.get(index) is None:
             return None
-        reference, chunks = split_reference(self._repository().open(index))
+        reference, chunks = split_reference(self._open(index))
         if reference is None:
             return None
         start = Measure.of(chunks)

@@ -24,10 +24,7 @@ class ReadGate:
     def __init__(self, app: RaftApp) -> None:
         self._app = app
         self._changes = 0  # odd while the gate is closed
-
-    @property
-    def is_closed(self) -> bool:
-        return bool(self._changes & 1)
+        self.is_closed = False  # no property, as each read looks at it
 
     def before_installation(self) -> None:
         """Close the gate for the app of a user. The apps of geraft answer from their old state until they swap it."""
@@ -36,9 +33,11 @@ class ReadGate:
 
     def close(self) -> None:
         self._changes |= 1
+        self.is_closed = True
 
     def open(self) -> None:
         self._changes += self._changes & 1
+        self.is_closed = False
 
     def read(self, request: bytes) -> bytes:
         """Return the answer of process_read for a whole state. Raises ReadTimeout, and the errors of the app."""

@@ -36,9 +36,9 @@ def make_last_snapshot(parts: NodeComponents) -> None:
         if store is None or not parts.store_opener.is_open:
             return
         store()
-        size_bytes, checksum = catalogue.measure(index)
-        check_not_empty(parts.app, applier.adapters.all(), index, size_bytes)
-        catalogue.wrapped.secure(index)
+        with catalogue.wrapped.securing(index):
+            size_bytes, checksum = catalogue.measure(index)
+            check_not_empty(parts.app, applier.adapters.all(), index, size_bytes)
     except Exception as error:
         log.warning("%s stops without a snapshot, so its next start applies the log again: %s", parts.label, error)
         return

@@ -589,9 +589,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         The snapshot is read in the same way as when it is sent to a follower.
         """
         try:
-            size_bytes, checksum = self.catalogue.measure(index)
-            check_not_empty(self._app, self._adapters.all(), index, size_bytes, by_growth=by_growth)
-            self.secure(index)
+            with self.catalogue.wrapped.securing(index):
+                size_bytes, checksum = self.catalogue.measure(index)
+                check_not_empty(self._app, self._adapters.all(), index, size_bytes, by_growth=by_growth)
         except Exception as error:
             self.failed(index, error, by_growth=by_growth)
             self.catalogue.delete(index)
@@ -622,6 +622,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 self._app.fold_snapshot(old.index if old is not None else None, requests, index)
         except Exception as error:
             newest = self.newest
+            if self._adapters.adopt_from(error):
+                self._repeat(work)
+                return
             if newest is not None and newest is not old:
                 log.info("the fold up to %d was superseded by snapshot %d", index, newest.index)
                 self._answer_waiters(index, discarded=True)
@@ -630,6 +633,16 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             self.catalogue.delete(index)
             return
         self._measure(index, work.sessions, work.by_growth)
+
+    def _repeat(self, work: FoldWork) -> None:
+        """Make the snapshot of a failed fold anew, of the state that the app has by then."""
+        self.catalogue.delete(work.snapshot_index)
+        with self._guard:
+            waiting = self._wanted.pop(work.snapshot_index, [])
+        for waiter in waiting:
+            self.make(waiter)
+        if not waiting:
+            self._ask(None, may_copy=True, by_growth=work.by_growth)
 
     def _exists_already(self, index: int) -> bool:
         """Whether a snapshot of index is recorded or about to be, so that none has to be made.

@@ -1,16 +1,17 @@
 """WrappedSnapshots: makes sure that a node can restart from the snapshots of a wrapper around to_raft_app().
 
-A user's wrapper can leave the adapters within it without a safe place for their snapshots (docs/hazards.md, rule 44):
-- An adapter that keep_beside() does not reach stores them in memory. The node then keeps a copy of the wrapper's
-  snapshot beside its log, and gives the copy back to the wrapper at its next start. The wrapper may also store the
-  bytes by itself, but the node can't tell that from a cache.
-- Adapters that share a directory overwrite each other's files. The node then rejects the snapshot.
+An adapter within a user's wrapper keeps a snapshot only in memory if keep_beside() has not reached it, or if another
+adapter has taken its place in a shared directory. If the wrapper answers the node from that memory, the node keeps a
+copy of the wrapper's snapshot beside its log, and gives it back at the next start (docs/hazards.md, rule 44).
+
+A wrapper that answers from another source has stored the snapshot by itself, perhaps encrypted, and gets no copy.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
@@ -33,35 +34,49 @@ class WrappedSnapshots:
     def __init__(self, app: RaftApp, storage: RaftStorage, adapters: SimpleAdapters) -> None:
         self._app = app
         self._adapters = adapters
-        self._is_log_durable = storage.durable
+        # An adapter is no wrapper, so place_snapshots() has checked its repository.
+        self._may_need_copies = storage.durable and not isinstance(app, SimpleAdapter)
+        self._needs_copies = False  # stays True, because a cache of the wrapper may answer a repeated attempt
         self._directory = wrapped_snapshots_path(storage) if storage.durable else ""
         self._has_warned = False
 
-    def secure(self, index: int) -> None:
-        """Make a snapshot safe that the app has just stored. Call this before the snapshot is recorded.
+    @contextmanager
+    def securing(self, index: int) -> Iterator[None]:
+        """Watch the first read of a snapshot that the app has just stored, and then copy the snapshot if necessary.
+
+        A second read would prove nothing, because the wrapper may have a cache.
 
         Raises ConfigError if the snapshot may not replace the log, and StorageError if its copy can't be stored.
         """
-        if isinstance(self._app, SimpleAdapter):
-            return  # it is no wrapper, so place_snapshots() has checked its repository
-        adapters, name = self._adapters.all(), type(self._app).__name__
-        if len(adapters) > 1 and any(adapter._is_overwritten(index) for adapter in adapters):
+        adapters = self._adapters.all() if self._may_need_copies else []
+        reads_before = [adapter._count_memory_reads(index) for adapter in adapters]
+        try:
+            yield
+        finally:
+            if reads_before != [adapter._count_memory_reads(index) for adapter in adapters]:
+                self._needs_copies = True
+        if self._needs_copies:
+            self._copy(index)
+
+    def secure(self, index: int) -> None:
+        """Like securing(), for a fetched or restored snapshot, which the node does not read otherwise."""
+        if self._may_need_copies and any(adapter._has_in_memory(index) for adapter in self._adapters.all()):
+            with self.securing(index):
+                for _ in self._app.open_snapshot(index):
+                    pass
+
+    def _copy(self, index: int) -> None:
+        name = type(self._app).__name__
+        if not self._directory or not all(adapter._has_plain_repository() for adapter in self._adapters.all()):
             raise ConfigError(
-                f"the apps within {name} overwrite each other's snapshots: give each of them a directory of its own,"
-                " with to_raft_app(app, FileRepository(directory))"
-            )
-        if not self._is_log_durable or not any(adapter._has_snapshots_in_memory() for adapter in adapters):
-            return
-        if not self._directory:
-            raise ConfigError(
-                f"an app within {name} keeps its snapshots in memory, so a restart would lose the state: give it a"
-                " directory, with to_raft_app(app, FileRepository(directory))"
+                f"an app within {name} has no place of its own for snapshots, so a restart would lose the state: give"
+                " each app a directory, with to_raft_app(app, FileRepository(directory))"
             )
         FileRepository(self._directory).save(index, self._app.open_snapshot(index))
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "an app within %s keeps its snapshots in memory, so the node keeps copies of them in %s",
+                "an app within %s has no directory of its own for snapshots, so the node keeps plain copies in %s",
                 name,
                 self._directory,
             )
