@@ -15,7 +15,8 @@ from zlib import crc32
 from geraft.calls.requests import timeout_in_ms
 from geraft.client.binding import Metadata
 from geraft.client.gateway import Gateway
-from geraft.errors import NodeStopped, NoLeader, NotLeader, SnapshotFailed, Unreachable
+from geraft.common.forks import keep_after_fork
+from geraft.errors import NodeForked, NodeStopped, NoLeader, NotLeader, SnapshotFailed, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.status import ClusterInfo
 from geraft.threads.native import monotonic
@@ -114,6 +115,8 @@ def _request_backup(
 
     def ask(take: Callable[[], Any]) -> Any:
         """Return take(). After a timeout, closing the channel ends that call."""
+        if gateway.connections.is_forked:
+            raise NodeForked("this backup was begun before a fork, and continues only in the parent: request a new one")
         waiter = Waiter()
         mode.spawn(run_and_answer, waiter, take, name="geraft backup reader")
         try:
@@ -123,9 +126,13 @@ def _request_backup(
         except grpc.RpcError as error:
             raise error_from_rpc(error, address, has_secret=gateway.dialer.has_secret) from None
 
+    def close() -> None:
+        if not gateway.connections.is_forked:  # else the parent process still reads from the channel
+            mode.call(channel.close)
+
     def begin() -> Any:
         method: Any = channel.get(timeout_seconds).unary_stream("/geraft.Raft/Backup")
-        return method(asked.SerializeToString(), metadata=(*gateway.connections.metadata, *metadata))
+        return keep_after_fork(method(asked.SerializeToString(), metadata=(*gateway.connections.metadata, *metadata)))
 
     def receive() -> pb.GetSnapshotRep | None:
         """Return the next message; None at the end of the stream, which a node that stops may reach at any point."""
@@ -138,7 +145,7 @@ def _request_backup(
         if (first := receive()) is None:
             raise NodeStopped(ended_early)
     except BaseException:
-        mode.call(channel.close)
+        close()
         raise
     head = pb.BackupHead(snapshot=first.snapshot, cluster_id=first.header.cluster_id, node_id=first.header.sender)
     snapshot = head.snapshot
@@ -171,7 +178,7 @@ def _request_backup(
             if (size_bytes, checksum) != (snapshot.size_bytes, snapshot.checksum):
                 raise broken
         finally:
-            mode.call(channel.close)
+            close()
 
     return Backup(
         cluster_id=head.cluster_id,

@@ -12,6 +12,7 @@ import gevent
 import grpc
 
 from geraft.client.gateway import Gateway
+from geraft.common.forks import keep_after_fork
 from geraft.errors import GeraftError, NodeForked, NodeStopped
 from geraft.threads.forked_greenlets import bound_to_process
 from geraft.threads.native import monotonic
@@ -133,7 +134,9 @@ class LeaderChannel(grpc.Channel):
                 gateway.view.note_unreachable(address)
                 return FailedCall(grpc.StatusCode.UNAVAILABLE, str(error))
             # Never wait_for_ready: it would wait for this server, even when another one leads.
-            call = method.on(channel)(request, seconds_left(), metadata, credentials, False, compression)
+            call = keep_after_fork(
+                method.on(channel)(request, seconds_left(), metadata, credentials, False, compression)
+            )
             made = ref(call, self._forget)
             self._calls[made] = gateway
             if not call.add_callback(partial(self._ended, gateway, address, made)):

@@ -19,6 +19,7 @@ import sys
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
+from importlib import import_module
 from importlib.machinery import ExtensionFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
 from stat import S_ISSOCK
@@ -34,6 +35,13 @@ from geraft.errors import NodeForked
 Made = TypeVar("Made")
 
 LIBRARY = "grpc._cython.cygrpc"
+
+LATE_MODULES = ("_auth", "_channel", "_interceptor", "_plugin_wrapping", "_server", "_utilities", "experimental.gevent")
+"""The modules that gRPC would import at its first channel or server, which may be on a native thread of geraft.
+
+Their imports take the lock of `logging`. Such a thread must not share a lock that gevent has patched: a fork that waits
+for that lock would never continue.
+"""
 
 GRPC_ENVIRONMENT = {
     # gRPC's fork handlers abort one in ten children of a monkey-patched process, and geraft does not need them.
@@ -52,6 +60,8 @@ _native_socket = monkey.get_original("socket", "socket")
 _lock = _new_lock()
 _import_lock: Any = monkey.get_original("_thread", "RLock")()
 """Held while gRPC is imported, and during a fork."""
+_grpc: ModuleType | None = None
+"""The module `grpc`, once it is completely imported."""
 _used_by = 0
 """Id of the process that has used gRPC. In a forked child it is the parent's id, until the child loads its own copy of
 gRPC."""
@@ -61,11 +71,11 @@ would wait for threads that do not exist in this process."""
 
 
 _grpc_objects: weakref.WeakSet[Any] = weakref.WeakSet()
-"""Channels and servers made by geraft."""
+"""Channels, servers and calls made by geraft."""
 
 
 def keep_after_fork(made: Made) -> Made:
-    """Register a channel or server so that a forked child never frees it, and return it."""
+    """Register a channel, server or call so that a forked child never frees it, and return it."""
     _grpc_objects.add(made)
     return made
 
@@ -80,7 +90,7 @@ def _keep_grpc_objects() -> None:
     """In a forked child: keep all gRPC objects of the parent until the process ends.
 
     When Python frees a channel or server, gRPC waits for its own threads to finish their work. They do not run in a
-    forked child, which would hang.
+    forked child, which would hang. Freeing a call cancels it, on the connection that the parent still uses.
     """
     for made in list(_grpc_objects):
         never_free(made)
@@ -212,10 +222,17 @@ os.register_at_fork(
 def import_grpc() -> ModuleType:
     """Import grpc and return the module. A concurrent fork waits until the import is done. Otherwise the child would
     wait for ever for the importing thread, which does not exist there."""
+    global _grpc
     check_main_interpreter("gRPC")
-    with _import_lock:
-        import grpc
-    return grpc
+    if _grpc is None:
+        with _import_lock:
+            import grpc
+
+            for name in LATE_MODULES:
+                with suppress(ModuleNotFoundError):  # most of them are private, and may get other names
+                    import_module(f"grpc.{name}")
+            _grpc = grpc
+    return _grpc
 
 
 def set_grpc_environment() -> None:

@@ -64,6 +64,75 @@ def test_child_skips_the_exit_handler_of_grpc_whose_mutex_may_be_locked(tmp_path
     assert run("-c", EXIT_HANDLER_OF_GRPC, tmp_path, *free_addresses(1)) == "parent"
 
 
+OPEN_CALL = """
+import gc, os, signal, sys, geraft
+from grpc import _channel
+from geraft.errors import NodeForked
+from geraft.kv import KeyValueApp, put
+
+def report_in_child(owner, name):
+    method = getattr(owner, name)
+    setattr(owner, name, lambda self: method(self) if os.getpid() == parent else print("child calls", name, flush=True))
+
+parent, address = os.getpid(), sys.argv[1]
+report_in_child(_channel._Rendezvous, "__del__")
+report_in_child(_channel.Channel, "close")
+node = geraft.RaftNode(KeyValueApp(), geraft.MemoryStorage(), id="n1", bootstrap={"n1": address}).start()
+node.apply(put("key", b"value"))
+client = geraft.Client(address)
+dropped, continued = client.backup().pieces, client.backup().pieces
+next(dropped), next(continued)
+watch = client.channel().unary_stream("/grpc.health.v1.Health/Watch")(b"")
+next(watch)
+if os.fork() == 0:
+    del dropped, watch
+    gc.collect()
+    try:
+        list(continued)
+    except NodeForked:
+        sys.exit()
+    sys.exit("the child has read the backup of its parent")
+print(os.wait()[1], b"value" in b"".join(dropped), b"value" in b"".join(continued))
+"""
+
+
+@pytest.mark.parametrize("start", ["", "import geraft.testing.patched"], ids=["unpatched", "patched"])
+def test_rule_32_child_leaves_the_grpc_calls_of_its_parent_alone(start: str) -> None:
+    """To end a call, gRPC takes mutexes that a thread of the parent may have held, and writes to its connection."""
+    assert run("-c", start + OPEN_CALL, *free_addresses(1)) == "0 True True"
+
+
+LOCK_OF_LOGGING = """
+import geraft.testing.patched
+import logging, sys, traceback, geraft
+from geraft.kv import KeyValueApp, put
+from geraft.threads.native import native_ident
+
+class WatchedLock:
+    def acquire(self):
+        if native_ident() != main_thread:
+            print("".join(traceback.format_stack()))
+        lock.acquire()
+
+    def release(self, *_):
+        lock.release()
+
+    __enter__, __exit__ = acquire, release
+
+lock, main_thread, address = logging._lock, native_ident(), sys.argv[1]
+logging._lock = WatchedLock()
+with geraft.RaftNode(KeyValueApp(), geraft.MemoryStorage(), id="n1", bootstrap={"n1": address}) as node:
+    node.apply(put("key", b"value"))
+    with geraft.Client(address) as client:
+        print(b"value" in b"".join(client.backup().pieces))
+"""
+
+
+def test_first_use_of_grpc_takes_no_lock_of_logging_in_a_native_thread() -> None:
+    """A fork takes that lock too, and would wait for ever for a wake-up from the other thread."""
+    assert run("-c", LOCK_OF_LOGGING, *free_addresses(1)) == "True"
+
+
 TEMPORARY_FILES = """
 import os, sys, tempfile
 from geraft.pages.directory import PageStores

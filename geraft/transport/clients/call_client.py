@@ -21,6 +21,7 @@ from geraft.calls.requests import (
     check_message_size,
     timeout_in_ms,
 )
+from geraft.common.forks import keep_after_fork
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.config import ENVELOPE_BYTES
@@ -460,7 +461,7 @@ class GrpcCallStream(CallStream):
         try:
             channel = self._channel.get()
             open_call: Any = channel.stream_stream(_CALL)
-            rpc = self._rpc = open_call(self._requests(), metadata=self._metadata)
+            rpc = self._rpc = keep_after_fork(open_call(self._requests(), metadata=self._metadata))
             if self._error is not None:  # closed in the meantime
                 rpc.cancel()
             if bytes_max := wait_until_accepted(rpc):

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from geraft.calls.requests import Call
+from geraft.common.forks import keep_after_fork
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.config import Config
@@ -368,7 +369,9 @@ class GrpcPeerStream(ReconnectingStream):
             waits = not self._channel.is_replaceable
             open_stream: Any = self._channel.get().stream_stream(self._what)
             metadata = ((HEADER_KEY, self._header()),) if self._header is not None else ()
-            rpc = self._rpc = open_stream(self._requests(outbox), metadata=metadata, wait_for_ready=waits)
+            rpc = self._rpc = keep_after_fork(
+                open_stream(self._requests(outbox), metadata=metadata, wait_for_ready=waits)
+            )
             if self._closed:
                 rpc.cancel()
             if bytes_max := wait_until_accepted(rpc):

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from zlib import crc32
 
 from geraft.calls.requests import AppliedBarrier
+from geraft.common.forks import keep_after_fork
 from geraft.common.logs import Logger
 from geraft.config import SESSION_TABLE_BYTES_MAX
 from geraft.core.admission import Contact
@@ -332,7 +333,9 @@ class SnapshotFetcher:
         begun = False
         try:
             open_stream: Any = channel.get().unary_stream("/geraft.Raft/GetSnapshot")
-            rpc = open_stream(request.SerializeToString(), metadata=group_metadata(self._services.group))
+            rpc = keep_after_fork(
+                open_stream(request.SerializeToString(), metadata=group_metadata(self._services.group))
+            )
             for encoded in rpc:
                 reply = wire.parse(pb.GetSnapshotRep.FromString, encoded)
                 chunk = reply.chunk

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from geraft.common.forks import keep_after_fork
 from geraft.errors import GeraftError, Unreachable
 from geraft.threads.hub import load_grpc
 from geraft.threads.native import monotonic
@@ -38,7 +39,9 @@ class UnaryCall:
 
         def send(ready: grpc.Channel, seconds: float) -> Any:
             rpc: Any = ready.unary_unary(f"/geraft.Raft/{method}")
-            return rpc.future(request, timeout=seconds, metadata=metadata, wait_for_ready=wait_for_ready)
+            return keep_after_fork(
+                rpc.future(request, timeout=seconds, metadata=metadata, wait_for_ready=wait_for_ready)
+            )
 
         def call_after_lookup() -> Any:
             try:
