@@ -28,8 +28,9 @@ def split_into_batches(commands: Iterable[bytes], bytes_max: int) -> list[list[b
     portions: list[list[bytes]] = []
     size_bytes = 0
     for command in commands:
-        check_command(command)
-        check_message_size(command, bytes_max)
+        if type(command) is not bytes or len(command) > bytes_max:  # spares two calls for each usual command
+            check_command(command)
+            check_message_size(command, bytes_max)
         size_bytes += len(command)
         if not portions or size_bytes > BATCH_BYTES_MAX or len(portions[-1]) >= BATCH_COMMANDS_MAX:
             portions.append([])

@@ -142,11 +142,12 @@ class BatchApplier:
     def _apply_commands(self, batch: EntryBatch, replies: list[Any] | None, yield_timer: YieldTimer) -> None:
         process = yield_timer.yielding(self._process)
         index = batch.first_index
+        no_snapshot = MakeSnapshot.NONE  # looked up once for the whole batch
         commands = iter(batch.commands)
         self._progress.follow(batch.last_index, commands)
         for command in commands:
             reply, snapshot_request = process(command, index)
-            if snapshot_request is not MakeSnapshot.NONE:
+            if snapshot_request is not no_snapshot:
                 self._on_snapshot_request(snapshot_request, index)
             if replies is not None:
                 replies.append(reply)

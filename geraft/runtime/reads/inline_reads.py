@@ -62,15 +62,18 @@ class InlineReader:
         """
         if not self._allowed or not self._life.runs_here or not self.threads.includes_caller:
             return False
-        if gevent.getcurrent() in self._reading:
+        if self._reading and gevent.getcurrent() in self._reading:
             return False  # process_read reads from its own node, and may hold a lock that a nested call would wait for
         parts = self._parts
         lease_view = parts.driver.lease_view
         read_lease = parts.lease_reads.publisher.view
         sole_index = parts.lease_reads.sole_voter.commit_index
-        applied_index = parts.applier.applied_index
-        if parts.applier.state_error or parts.applier.read_gate.is_closed:
+        applier = parts.applier
+        applied_index = applier.applied_index
+        if applier.state_error or applier.read_gate.is_closed:
             return False  # the node loop raises the right error, or holds the read back
+        if consistency in LOCAL_CONSISTENCIES:
+            return applied_index >= min_index
         if consistency is Consistency.LEASE:
             now = parts.clock()
             has_read_lease = applied_index >= read_lease.read_index and now < read_lease.until_seconds
@@ -80,7 +83,7 @@ class InlineReader:
             return has_read_lease or leads_alone
         if consistency is Consistency.LINEARIZABLE:
             return sole_index is not None and applied_index >= max(sole_index, parts.calls.levels.raised_index)
-        return consistency in LOCAL_CONSISTENCIES and applied_index >= min_index
+        return False
 
     @property
     def blocks_leader(self) -> bool:

@@ -122,6 +122,9 @@ class StartDeadline:
         return lambda: StorageFailed(f"{what} took longer than {self._timeout_seconds} s")
 
 
+_RUNNING = Phase.RUNNING  # looked up once, as each read and write needs it
+
+
 class Lifecycle:
     """Starts and stops the components of one node. Any thread may call its methods, unless their docstrings state
     otherwise.
@@ -239,7 +242,7 @@ class Lifecycle:
     @property
     def runs_here(self) -> bool:
         """Whether the node runs in this process."""
-        return self.phase is Phase.RUNNING and self.generation == fork_generation()
+        return self.phase is _RUNNING and self.generation == fork_generation()
 
     def put(self, item: Waiter) -> None:
         """Pass a call to the node loop, which will answer it. Raises as `check` does; never blocks."""
