@@ -33,6 +33,10 @@ SOON_SECONDS = 0.1
 After that time, the process repeats the read over its usual stream to the node.
 """
 
+# These are looked up once, as each read needs them.
+_LEASE = Consistency.LEASE
+_LINEARIZABLE = Consistency.LINEARIZABLE
+
 
 class InlineReader:
     """Answers a read in the caller's thread if the app's state is known to be recent enough.
@@ -74,14 +78,14 @@ class InlineReader:
             return False  # the node loop raises the right error, or holds the read back
         if consistency in LOCAL_CONSISTENCIES:
             return applied_index >= min_index
-        if consistency is Consistency.LEASE:
+        if consistency is _LEASE:
             now = parts.clock()
             has_read_lease = applied_index >= read_lease.read_index and now < read_lease.until_seconds
             leads_alone = applied_index >= lease_view.commit_index and now < lease_view.sole_until_seconds
             if has_read_lease or (leads_alone and parts.lease_reads.is_allowed()):
                 parts.lease_reads.counts[LeasePath.LOCAL] += 1
             return has_read_lease or leads_alone
-        if consistency is Consistency.LINEARIZABLE:
+        if consistency is _LINEARIZABLE:
             return sole_index is not None and applied_index >= max(sole_index, parts.calls.levels.raised_index)
         return False
 
@@ -118,7 +122,7 @@ class InlineReader:
 
     def read_now(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
         """Read in the calling thread; return None if the read needs the node loop. Raises the errors of `read`."""
-        if consistency is Consistency.LINEARIZABLE and not self._may_skip_loop():
+        if consistency is _LINEARIZABLE and not self._may_skip_loop():
             return None
         if self.can_answer(consistency, min_index):
             return self.read(request)
