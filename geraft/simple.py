@@ -342,6 +342,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
         if (copy := self._fold_copies.get(snapshot_index)) is not None:
             self.save_in_repository(snapshot_index, self._checked_chunks(copy, old_snapshot_index, requests))
+            self._counts_at[snapshot_index] = copy.counts  # the deletion of an earlier attempt may have removed them
             return
         if len(self._nodes) > 1 and not self._has_own_fold():
             error = NodeUnknown(

@@ -49,6 +49,8 @@ class SimpleAdapter(ABC):
     def _belong_to(self, nodes: tuple[SimpleAdapters, ...]) -> None:
         for adapters in nodes:
             adapters.add(self)
+        if len(nodes) == 1 < len(self._nodes):
+            nodes[0].adopted_count += 1
         self._nodes = nodes
 
     @abstractmethod
@@ -84,9 +86,13 @@ class SimpleAdapter(ABC):
 
 
 class SimpleAdapters:
-    """The adapters that hold the state of one node. Any thread may add and list them."""
+    """The adapters that hold the state of one node. Any thread may add and list them.
+
+    adopted_count: the number of adapters whose node was uncertain, and has turned out to be this one.
+    """
 
     def __init__(self) -> None:
+        self.adopted_count = 0
         self._references: set[ref[SimpleAdapter]] = set()
         self._claims: dict[tuple[Hashable, int], ref[SimpleAdapter]] = {}
 
@@ -104,13 +110,11 @@ class SimpleAdapters:
     def without_own_fold(self) -> list[SimpleAdapter]:
         return [adapter for adapter in self.owned() if not adapter._has_own_fold()]
 
-    def adopt_from(self, error: BaseException) -> bool:
-        """If NodeUnknown has made this node's fold fail, take its adapter for this node's own, and return True."""
+    def adopt_from(self, error: BaseException) -> None:
+        """If NodeUnknown has made this node's fold fail, take its adapter for this node's own."""
         for cause in (error, error.__cause__, error.__context__):
-            if isinstance(cause, NodeUnknown) and cause.adapter not in self.owned():
+            if isinstance(cause, NodeUnknown):
                 cause.adapter._belong_to((self,))
-                return True
-        return False
 
     def claim(self, adapter: SimpleAdapter, place: Hashable, snapshot_index: int) -> bool:
         """Return whether the adapter may save a snapshot in the place, which is so unless another has been first."""

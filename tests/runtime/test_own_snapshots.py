@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -234,6 +235,25 @@ def test_rule_44_app_whose_node_is_unknown_is_copied(tmp_path: Path, kind: type[
             node.take_snapshot()
         wait_until(lambda: node.status().snapshot_index)
         assert b"".join(wrapper.open_snapshot(node.status().snapshot_index)) == app.snapshot()
+
+
+def test_rule_44_fold_that_was_queued_while_the_node_was_unknown_is_not_replayed(tmp_path: Path) -> None:
+    app, may_go_on = Orders(price=80), threading.Event()
+    with Directory(tmp_path).node(wrapper := PooledWrapper(to_raft_app(app))) as node:
+        with SimpleAdapters().loading(), SimpleAdapters().loading():
+            wrapper.install_snapshot(None)
+        node.apply(b"")
+        manager = node._runtime.parts.snapshot_manager
+        manager.run_in_background(partial(may_go_on.wait, 60))
+        requests = [manager.request(), manager.request()]
+        node.apply(b"")  # the applier has now made the work of both folds
+        wait_until(lambda: manager.queue.qsize() >= len(requests))
+        may_go_on.set()
+        for request in requests:
+            index = request.result(60, TimeoutError)
+            assert set(json.loads(b"".join(wrapper.open_snapshot(index))).values()) == {80}
+        node.apply(b"")
+        assert b"".join(wrapper.open_snapshot(node.take_snapshot())) == app.snapshot()
 
 
 def test_rule_44_app_stays_with_its_node_while_another_node_loads_a_state(tmp_path: Path) -> None:

@@ -125,6 +125,7 @@ class FoldWork(NamedTuple):
     waiting: the callers that asked for the snapshot.
     by_growth: whether the snapshot was triggered only by the size of the log, and not by a request.
     copies: the results of SimpleAdapter._copy_for_fold. None if no copy was made because the snapshot existed.
+    adopted_count: SimpleAdapters.adopted_count before those copies were made.
     """
 
     snapshot_index: int
@@ -132,6 +133,7 @@ class FoldWork(NamedTuple):
     waiting: tuple[Waiter, ...]
     by_growth: bool
     copies: Sequence[contextlib.AbstractContextManager[None]] | None = ()
+    adopted_count: int = 0
 
 
 class DeleteWork(NamedTuple):
@@ -438,7 +440,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             if may_copy and self._copy_now(index, sessions, waiting, by_growth):
                 return
             self._note_begun(index)
-            work = FoldWork(index, sessions, waiting, by_growth, self._copy_for_fold(index))
+            adopted_count = self._adapters.adopted_count
+            work = FoldWork(index, sessions, waiting, by_growth, self._copy_for_fold(index), adopted_count)
             # A fold reads from the store, which may still be writing the last applied entries.
             self._log_writer.queue.put(lambda: self.queue.put(work))
 
@@ -621,10 +624,10 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 requests = LoggedCommands(self._storage, old, index)
                 self._app.fold_snapshot(old.index if old is not None else None, requests, index)
         except Exception as error:
-            newest = self.newest
-            if self._adapters.adopt_from(error):
-                self._repeat(work)
+            self._adapters.adopt_from(error)
+            if self._repeat_if_incomplete(work):
                 return
+            newest = self.newest
             if newest is not None and newest is not old:
                 log.info("the fold up to %d was superseded by snapshot %d", index, newest.index)
                 self._answer_waiters(index, discarded=True)
@@ -632,10 +635,13 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 self.failed(index, error, by_growth=work.by_growth)
             self.catalogue.delete(index)
             return
-        self._measure(index, work.sessions, work.by_growth)
+        if not self._repeat_if_incomplete(work):
+            self._measure(index, work.sessions, work.by_growth)
 
-    def _repeat(self, work: FoldWork) -> None:
-        """Make the snapshot of a failed fold anew, of the state that the app has by then."""
+    def _repeat_if_incomplete(self, work: FoldWork) -> bool:
+        """Discard a fold that has lacked the copy of an adapter, and ask for a new snapshot. Return whether it has."""
+        if work.adopted_count == self._adapters.adopted_count:
+            return False
         self.catalogue.delete(work.snapshot_index)
         with self._guard:
             waiting = self._wanted.pop(work.snapshot_index, [])
@@ -643,6 +649,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             self.make(waiter)
         if not waiting:
             self._ask(None, may_copy=True, by_growth=work.by_growth)
+        return True
 
     def _exists_already(self, index: int) -> bool:
         """Whether a snapshot of index is recorded or about to be, so that none has to be made.

@@ -72,7 +72,6 @@ class WrappedSnapshots:
                 f"an app within {name} has no place of its own for snapshots, so a restart would lose the state: give"
                 " each app a directory, with to_raft_app(app, FileRepository(directory))"
             )
-        FileRepository(self._directory).save(index, self._app.open_snapshot(index))
         if not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -80,6 +79,7 @@ class WrappedSnapshots:
                 name,
                 self._directory,
             )
+        FileRepository(self._directory).save(index, self._app.open_snapshot(index))
 
     def copied_indexes(self) -> set[int]:
         """Return the indexes of the copies. Changes nothing, so the log store need not be locked."""
