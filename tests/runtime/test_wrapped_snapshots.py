@@ -162,6 +162,10 @@ class Caching(Unplaced):
         yield self.read_whole(snapshot_index)
 
 
+class PlacedCaching(Caching):
+    keep_beside = Wrapper.keep_beside
+
+
 class UnplacedPooled(Unplaced, PooledWrapper):
     pass
 
@@ -200,6 +204,7 @@ IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "behind a cache": lambda: Caching(to_raft_app(Orders())),
     "in another thread": lambda: UnplacedPooled(to_raft_app(Orders())),
     "several in one directory": lambda: shards(PlacedShards, 1, 2, 3),
+    "in one directory behind a cache": lambda: PlacedCaching(shards(PlacedShards, 1, 2)),
     "loaded from files of its own": lambda: Preloading(to_raft_app(Orders())),
 }
 

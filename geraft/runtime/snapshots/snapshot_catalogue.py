@@ -320,12 +320,13 @@ class SnapshotCatalogue:
     def return_copies(self, state: StoredState) -> None:
         """Give a wrapper the recorded snapshots that it has kept only in memory. Call this before `recover` or `keep`.
 
-        A snapshot for which this fails counts as damaged later.
+        The wrapper is not asked first whether it has them, because it could cache a wrong answer. A snapshot for which
+        this method fails counts as damaged later.
         """
         self.wrapped.delete_partial_copies()
         copied = self.wrapped.copied_indexes()
         for snapshot in state.snapshots:
-            if snapshot.index not in copied or self._is_readable(snapshot):
+            if snapshot.index not in copied:
                 continue
             try:
                 _compare(snapshot, *measure(self.wrapped.open_copy(snapshot.index)))
@@ -333,13 +334,6 @@ class SnapshotCatalogue:
             except Exception as error:
                 _raise_if_disk_full(snapshot, error)
                 log.error("the copy of snapshot %d can't be given to the app: %r", snapshot.index, error)
-
-    def _is_readable(self, snapshot: Snapshot) -> bool:
-        try:
-            self._check(snapshot)
-        except Exception:
-            return False
-        return True
 
     def recover(self, state: StoredState, skipped: Mapping[int, StorageError]) -> Snapshot | None:
         """Install the newest readable snapshot in the app, and return it.
