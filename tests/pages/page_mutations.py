@@ -398,7 +398,7 @@ MUTATIONS = (
     Mutation(
         "a start keeps only the files of the snapshot that it installs",
         "snapshots/kept.py",
-        "in self._repository().indexes():",
+        "in self._indexes():",
         "in ():",
         ("test_rule_34_start_keeps_the_files_of_the_older_reference_and_of_the_newest_root",),
     ),
