@@ -234,9 +234,11 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def open_in_repository(self, snapshot_index: int) -> Iterator[bytes]:
         """Return the chunks that save_in_repository() has got."""
         is_displaced = self._is_displaced(snapshot_index)
+        chunks = (self._displaced if is_displaced else self.repository).open(snapshot_index)
         if is_displaced or not self.repository.durable:
             self._memory_reads[snapshot_index] += 1
-        return (self._displaced if is_displaced else self.repository).open(snapshot_index)
+            self._last_memory_read = snapshot_index
+        return chunks
 
     def _is_displaced(self, snapshot_index: int) -> bool:
         """Return whether the repository has other bytes than this adapter has saved, because another was first."""
@@ -309,8 +311,11 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def _count_memory_reads(self, snapshot_index: int) -> int:
         return self._memory_reads[snapshot_index]
 
+    def _has_durable_repository(self) -> bool:
+        return self.repository.durable
+
     def _has_plain_repository(self) -> bool:
-        return type(self.repository) in (FileRepository, MemoryRepository)
+        return type(self.repository) is FileRepository
 
     def _geraft_extension(self, outer: object) -> NodeExtension:
         return extension_of(self.app, outer)

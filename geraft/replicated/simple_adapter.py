@@ -31,6 +31,12 @@ class SimpleAdapter(ABC):
     _nodes: tuple[SimpleAdapters, ...] = ()
     """The adapters of the node that runs this adapter. There are several as long as that node is uncertain."""
 
+    _last_memory_read: int | None = None
+    """The index of the last snapshot that was opened in memory."""
+
+    _may_lose_snapshots = False
+    """Whether a node has recorded snapshots that may exist only in the memory of this adapter."""
+
     def _announce(self) -> None:
         """Add this adapter to those of the applier that is calling it, if any.
 
@@ -81,8 +87,12 @@ class SimpleAdapter(ABC):
         """Return how often such a snapshot has been opened."""
 
     @abstractmethod
+    def _has_durable_repository(self) -> bool:
+        """Return whether the snapshots in the repository survive the end of the process."""
+
+    @abstractmethod
     def _has_plain_repository(self) -> bool:
-        """Return whether the repository is known to store the bytes as they are. Any other may encrypt them."""
+        """Return whether the repository is known to write plain files. With any other, the state may be secret."""
 
 
 class SimpleAdapters:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cli_processes import run_here
 
-from geraft import MakeSnapshot, RaftApp, RaftNode, SimpleRaftApp, SqliteStorage, to_raft_app
+from geraft import FileRepository, MakeSnapshot, RaftApp, RaftNode, SimpleRaftApp, SqliteStorage, to_raft_app
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
@@ -83,6 +83,23 @@ class Sharing(Placed):
         super().save_snapshot(chunks, snapshot_index)
 
 
+class Encrypting(InList):
+    """Stores its snapshots by itself, with reversed bytes, and reads them from the memory of its app."""
+
+    def keep_beside(self, path: str) -> None:
+        self.path = path
+
+    def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+        whole = b"".join(chunks)
+        FileRepository(self.path).save(snapshot_index, [whole[::-1]])
+        super().save_snapshot([whole], snapshot_index)
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        if snapshot_index not in self.apps[0].list_snapshots():
+            super().save_snapshot([b"".join(FileRepository(self.path).open(snapshot_index))[::-1]], snapshot_index)
+        return super().open_snapshot(snapshot_index)
+
+
 class Site:
     """A node in the directory `old` with a backup of the content b"saved", and one later command."""
 
@@ -113,8 +130,12 @@ def test_rule_44_restored_wrapper_has_its_state(
     done = run_here(*site.restore_command(kind), *(["--log", str(tmp_path / "old")] if uses_log else []))
     assert done.returncode == 0, done.stderr
     assert len(list((tmp_path / "new").glob("snapshots*/snapshot-*"))) == 1
-    with site.node("new", kind) as node:
-        assert node.read(b"") == content
+    for _ in range(2):
+        with site.node("new", kind) as node:
+            assert node.read(b"") == content
+            for _ in range(3):
+                node.apply(content or b"clear")
+                node.take_snapshot()
 
 
 def test_rule_44_restored_apps_do_not_overwrite_each_other(tmp_path: Path) -> None:
@@ -123,3 +144,12 @@ def test_rule_44_restored_apps_do_not_overwrite_each_other(tmp_path: Path) -> No
     assert done.returncode == 0, done.stderr
     with site.node("new", Sharing) as node:
         assert node.read(b"") == b"saved"
+
+
+def test_restore_writes_no_plain_copy_for_a_wrapper_that_stores_by_itself(tmp_path: Path) -> None:
+    site = Site(tmp_path, Placed, b"later")
+    done = run_here(*site.restore_command(Encrypting))
+    assert done.returncode == 0, done.stderr
+    with site.node("new", Encrypting) as node:
+        assert node.read(b"") == b"saved"
+    assert not [file for file in (tmp_path / "new").rglob("*") if file.is_file() and b"saved" in file.read_bytes()]

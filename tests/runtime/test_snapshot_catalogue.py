@@ -19,7 +19,7 @@ def test_dropped_reader_releases_its_snapshot_without_waiting_for_the_lock() -> 
     """A garbage collection may end the reader in a thread that holds the lock of the catalogue."""
     forgotten: list[int] = []
     catalogue = SnapshotCatalogue(
-        Journal(), NodeExtension(), Mock(), forget=forgotten.append, found_damaged=print, failed=print
+        Journal(), NodeExtension(), Mock(keeps_log=False), forget=forgotten.append, found_damaged=print, failed=print
     )
     for index in (1, 2, 3):
         last = EntryId(term=1, index=index)

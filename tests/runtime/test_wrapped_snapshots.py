@@ -139,7 +139,7 @@ class Encrypting(Storing):
         self.files = Reversing(path)
 
 
-class Preloading(Storing):
+class Preloading(Encrypting):
     """Also stores the snapshots by itself, but reads them from the memory of its app."""
 
     def keep_beside(self, path: str) -> None:
@@ -149,6 +149,43 @@ class Preloading(Storing):
 
     def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
         return self.inner.open_snapshot(snapshot_index)
+
+
+class EncryptingAtRead(Wrapper):
+    """Has only the seven methods, so it stores a new snapshot when the node first reads it."""
+
+    def keep_beside(self, path: str) -> None:
+        self.files = Reversing(path)
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        if snapshot_index not in self.files.indexes():
+            self.files.save(snapshot_index, self.inner.open_snapshot(snapshot_index))
+        return self.files.open(snapshot_index)
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        if snapshot_index is not None:
+            self.inner.save_snapshot(self.open_snapshot(snapshot_index), snapshot_index)
+        self.inner.install_snapshot(snapshot_index)
+
+
+class Growing(Shards):
+    """Has got a second app, which keep_beside() does not reach, and which older snapshots lack."""
+
+    def keep_beside(self, path: str) -> None:
+        self.apps[0].keep_beside(path)
+
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], Any]:
+        stores: list[Any] = [app.copy_snapshot(snapshot_index) for app in self.apps]
+        return lambda: [store() for store in stores]
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        self.apps[0].install_snapshot(snapshot_index)
+        self.apps[1].install_snapshot(snapshot_index if snapshot_index in self.apps[1].list_snapshots() else None)
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        yield from self.apps[0].open_snapshot(snapshot_index)
+        if snapshot_index in self.apps[1].list_snapshots():
+            yield from self.apps[1].open_snapshot(snapshot_index)
 
 
 class Caching(Unplaced):
@@ -178,6 +215,19 @@ def unplaced() -> RaftApp:
     return Unplaced(to_raft_app(Orders()))
 
 
+def sharing() -> RaftApp:
+    return shards(PlacedShards, 1, 2, 3)
+
+
+def write_with_snapshots(node: RaftNode) -> bytes:
+    """Make enough snapshots for a cut of the log, wait until the node is idle, and return the state."""
+    for _ in range(4):
+        node.apply(b"")
+        node.take_snapshot()
+    wait_until_idle(node)
+    return node.read(b"")
+
+
 def write_and_cut(node: RaftNode) -> bytes:
     """Write until snapshots have replaced the start of the log, and return the state."""
     for _ in range(3):
@@ -203,14 +253,68 @@ IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "several in a list": lambda: shards(Shards, 1, 2),
     "behind a cache": lambda: Caching(to_raft_app(Orders())),
     "in another thread": lambda: UnplacedPooled(to_raft_app(Orders())),
-    "several in one directory": lambda: shards(PlacedShards, 1, 2, 3),
-    "in one directory behind a cache": lambda: PlacedCaching(shards(PlacedShards, 1, 2)),
-    "loaded from files of its own": lambda: Preloading(to_raft_app(Orders())),
+}
+
+SHARING: dict[str, Callable[[], RaftApp]] = {
+    "directly": sharing,
+    "behind a cache": lambda: PlacedCaching(shards(PlacedShards, 1, 2)),
 }
 
 
 @pytest.mark.parametrize("make", IN_MEMORY.values(), ids=IN_MEMORY)
-def test_rule_44_snapshots_in_memory_survive_a_restart(tmp_path: Path, make: Callable[[], RaftApp]) -> None:
+def test_rule_44_snapshots_in_memory_do_not_replace_the_log(
+    tmp_path: Path, make: Callable[[], RaftApp], caplog: pytest.LogCaptureFixture
+) -> None:
+    directory, state = Directory(tmp_path), None
+    for _ in range(3):
+        with directory.node(make(), config=CUTTING) as node:
+            assert state is None or node.read(b"") == state
+            state = write_with_snapshots(node)
+            assert node.status().log_base_index == 0
+    assert caplog.text.count("pass keep_beside() on") == 3
+    assert not copies_in(tmp_path)
+
+
+def test_rule_44_memory_of_the_same_process_does_not_count_as_a_restart(tmp_path: Path) -> None:
+    directory, app = Directory(tmp_path), unplaced()
+    for _ in range(2):
+        with directory.node(app, config=CUTTING) as node:
+            wait_until_idle(node)
+            assert node.status().log_base_index == 0
+            state = write_with_snapshots(node)
+    with directory.node(unplaced()) as node:
+        assert node.read(b"") == state
+
+
+def test_rule_44_last_snapshot_on_disk_stays_beside_those_in_memory(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(shards(PlacedShards, 1), config=CUTTING) as node:
+        state = write_and_cut(node)
+    for _ in range(3):
+        with directory.node(shards(Growing, 1, 2), config=CUTTING) as node:
+            assert node.read(b"").startswith(state)
+            state = write_with_snapshots(node)
+
+
+@pytest.mark.parametrize("kind", [Preloading, EncryptingAtRead])
+def test_wrapper_that_encrypts_gets_no_copy_and_cuts_its_log_after_a_restart(
+    tmp_path: Path, kind: type[Wrapper]
+) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(kind(to_raft_app(Orders())), config=CUTTING) as node:
+        first_state = write_with_snapshots(node)
+    with directory.node(kind(to_raft_app(Orders())), config=CUTTING) as node:
+        assert node.read(b"") == first_state
+        index = node.status().snapshot_index
+        state = write_and_cut(node)
+        wait_until(lambda: node.status().log_base_index > index)
+    with directory.node(kind(to_raft_app(Orders()))) as node:
+        assert node.read(b"") == state
+    assert not files_with(first_state[:-1], tmp_path)
+
+
+@pytest.mark.parametrize("make", SHARING.values(), ids=SHARING)
+def test_rule_44_apps_in_one_directory_survive_a_restart(tmp_path: Path, make: Callable[[], RaftApp]) -> None:
     directory, state = Directory(tmp_path), None
     for _ in range(2):
         with directory.node(make(), config=CUTTING) as node:
@@ -219,13 +323,13 @@ def test_rule_44_snapshots_in_memory_survive_a_restart(tmp_path: Path, make: Cal
             wait_until(lambda: len(copies_in(tmp_path)) == 2)
 
 
-@pytest.mark.parametrize("shape", ["without keep_beside", "behind a cache", "several in one directory"])
-def test_rule_44_fetched_snapshot_in_memory_survives_a_restart(tmp_path: Path, shape: str) -> None:
+@pytest.mark.parametrize("make", SHARING.values(), ids=SHARING)
+def test_rule_44_fetched_snapshot_in_memory_survives_a_restart(tmp_path: Path, make: Callable[[], RaftApp]) -> None:
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
 
     def member(id: str) -> RaftNode:
         storage = SqliteStorage(tmp_path / id / "log.db")
-        return RaftNode(IN_MEMORY[shape](), storage, id=id, bootstrap=members, config=CUTTING)
+        return RaftNode(make(), storage, id=id, bootstrap=members, config=CUTTING)
 
     with member("n1") as first, member("n2") as second:
         write_and_cut(first)
@@ -250,14 +354,24 @@ def test_wrapper_around_an_object_survives_a_restart(tmp_path: Path) -> None:
             for _ in range(3):
                 notes.append("note")
                 node.take_snapshot()
-            wait_until(lambda: node.status().log_base_index > 0)
+            wait_until_idle(node)
 
 
-def test_corrected_wrapper_takes_over_the_copies(tmp_path: Path) -> None:
+def test_corrected_wrapper_cuts_the_log(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     with directory.node(unplaced(), config=CUTTING) as node:
-        state = write_and_cut(node)
+        state = write_with_snapshots(node)
     with directory.node(HidingWrapper(to_raft_app(Orders())), config=CUTTING) as node:
+        assert node.read(b"") == state
+        write_and_cut(node)
+
+
+def test_apps_with_their_own_directories_take_over_the_copies(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(sharing(), config=CUTTING) as node:
+        state = write_and_cut(node)
+    apps = [to_raft_app(Orders(price), FileRepository(tmp_path / str(price))) for price in (1, 2, 3)]
+    with directory.node(PlacedShards(*apps), config=CUTTING) as node:
         assert node.read(b"") == state
         write_and_cut(node)
         wait_until(lambda: not copies_in(tmp_path))
@@ -289,7 +403,7 @@ def test_snapshot_is_not_copied_past_a_repository_that_may_encrypt(tmp_path: Pat
 
 def test_rule_44_snapshot_is_copied_at_a_second_attempt_that_a_cache_answers(tmp_path: Path) -> None:
     (obstacle := tmp_path / "snapshots-wrapped").touch()
-    with Directory(tmp_path).node(Caching(to_raft_app(Orders()))) as node:
+    with Directory(tmp_path).node(SHARING["behind a cache"]()) as node:
         node.apply(b"")
         wait_until_idle(node)
         with pytest.raises(SnapshotFailed):
@@ -300,43 +414,43 @@ def test_rule_44_snapshot_is_copied_at_a_second_attempt_that_a_cache_answers(tmp
 
 def test_wrong_copy_is_not_given_to_the_app(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
-    with directory.node(unplaced(), config=CUTTING) as node:
+    with directory.node(sharing(), config=CUTTING) as node:
         state = write_and_cut(node)
     newest = max(copies_in(tmp_path))
     FileRepository(tmp_path / "snapshots-wrapped").save(newest, [json.dumps({"1": 99}).encode()])
     saved = []
 
-    class Watched(Unplaced):
+    class Watched(PlacedShards):
         def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
             saved.append(snapshot_index)
             super().save_snapshot(chunks, snapshot_index)
 
-    with directory.node(Watched(to_raft_app(Orders()))) as node:
+    with directory.node(shards(Watched, 1, 2, 3)) as node:
         assert node.read(b"") == state
     assert saved and newest not in saved
 
 
 def test_start_deletes_the_copies_that_a_crash_has_left(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
-    with directory.node(unplaced(), config=CUTTING) as node:
+    with directory.node(sharing(), config=CUTTING) as node:
         write_and_cut(node)
         wait_until(lambda: len(copies_in(tmp_path)) == 2)
     place = tmp_path / "snapshots-wrapped"
     recorded = set(place.iterdir())
     FileRepository(place).save(1, [b"{}"])
     (place / "snapshot-00000000000000000002.temporary").touch()
-    with directory.node(unplaced()):
+    with directory.node(sharing()):
         assert set(place.iterdir()) == recorded
 
 
 def test_copies_of_a_lost_log_are_kept(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
-    with directory.node(unplaced(), config=CUTTING) as node:
+    with directory.node(sharing(), config=CUTTING) as node:
         write_and_cut(node)
     copies = copies_in(tmp_path)
     for file in tmp_path.glob("log.db*"):
         file.unlink()
-    with pytest.raises((StorageForeign, StorageCorrupt), match="Nothing was deleted"), directory.node(unplaced()):
+    with pytest.raises((StorageForeign, StorageCorrupt), match="Nothing was deleted"), directory.node(sharing()):
         pass
     assert copies and copies_in(tmp_path) == copies
 
@@ -345,7 +459,8 @@ def test_rule_44_snapshot_in_memory_is_rejected_if_the_log_has_no_directory(tmp_
     class Remote(SqliteStorage):
         snapshots_path = ""
 
-    node = RaftNode(unplaced(), Remote(tmp_path / "log.db"), id="n1", bootstrap=Directory(tmp_path).members)
+    apps = [to_raft_app(Orders(price), FileRepository(tmp_path / "shared")) for price in (1, 2)]
+    node = RaftNode(Shards(*apps), Remote(tmp_path / "log.db"), id="n1", bootstrap=Directory(tmp_path).members)
     with node, pytest.raises(SnapshotFailed, match="a restart would lose the state"):
         node.apply(b"")
         node.take_snapshot()

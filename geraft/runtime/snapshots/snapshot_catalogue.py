@@ -65,6 +65,7 @@ class SnapshotCatalogue:
         self._recorded: dict[int, Snapshot] = {}
         self.damaged: dict[int, str] = {}
         self._in_use: Counter[int] = Counter()
+        self._fallbacks: set[int] = set()  # indexes that stay because a restart may lose the newer snapshots
         self._forgetting: set[int] = set()
         self._forgotten: set[int] = set()  # indexes that wait for their deletion
         self.unrecorded: set[int] = set()
@@ -190,10 +191,15 @@ class SnapshotCatalogue:
 
     def collect(self) -> None:
         """Remove all snapshots from the catalogue except the two newest readable ones. Does nothing until two are
-        readable. A damaged snapshot stays until a newer one is readable, as the replay up to it may still fail."""
+        readable. A damaged snapshot stays until a newer one is readable, as the replay up to it may still fail.
+
+        If a restart may lose a wrapper's new snapshots, those from before stay too (docs/hazards.md, rule 44).
+        """
         with self._guard:
+            if self.wrapped.keeps_log and not self._fallbacks:
+                self._fallbacks = set(self._sound())
             kept = self._sound()[-SNAPSHOTS_KEPT:]
-            others = sorted(self._recorded.keys() - set(kept)) if len(kept) == SNAPSHOTS_KEPT else []
+            others = sorted(self._recorded.keys() - set(kept) - self._fallbacks) if len(kept) == SNAPSHOTS_KEPT else []
             # A snapshot that replaces a damaged one of the same index is about to be recorded: both would be forgotten.
             busy = self._forgetting | {index for index in others if self._in_use[index] or self._may_be_recorded(index)}
             outdated = [index for index in others if index not in busy and index < kept[-1]]
@@ -377,6 +383,7 @@ class SnapshotCatalogue:
                 error.add_note(f"The app can't load {advice}.")
                 raise
             chosen = snapshot
+            self.wrapped.note_start(snapshot.index)
             break
         if chosen is None:
             if state.base.index > 0:

@@ -251,7 +251,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     @property
     def may_compact(self) -> bool:
-        """Whether the node has a snapshot or is going to make one."""
+        """Whether the node has a snapshot that may replace the log, or is going to make one."""
+        if self.catalogue.wrapped.keeps_log:
+            return False
         return self.newest is not None or (self.is_automatic and not self._is_unsupported)
 
     @property

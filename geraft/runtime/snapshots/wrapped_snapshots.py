@@ -1,21 +1,26 @@
 """WrappedSnapshots: makes sure that a node can restart from the snapshots of a wrapper around to_raft_app().
 
-An adapter within a user's wrapper keeps a snapshot only in memory if keep_beside() has not reached it, or if another
-adapter has taken its place in a shared directory. If the wrapper answers the node from that memory, the node keeps a
-copy of the wrapper's snapshot beside its log, and gives it back at the next start (docs/hazards.md, rule 44).
+An adapter within a user's wrapper may have a snapshot only in memory. If the wrapper answers the node from that memory,
+the cure depends on the cause (docs/hazards.md, rule 44):
 
-A wrapper that answers from another source has stored the snapshot by itself, perhaps encrypted, and gets no copy.
+- Another adapter has taken its place in a shared directory. The node keeps a copy of the wrapper's snapshot beside its
+  log, and gives it back at the next start.
+- The adapter has no durable repository, because keep_beside() has not reached it. That may be deliberate: the wrapper
+  may store the snapshot by itself, encrypted, and a copy would expose it. So the node keeps its log instead, unless its
+  start has shown that the wrapper brings snapshots back.
+
+A wrapper that answers from another source has stored the snapshot by itself.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError
+from geraft.errors import ConfigError, StorageError
 from geraft.replicated.simple_adapter import SimpleAdapter, SimpleAdapters
 from geraft.storage.base import RaftStorage
 from geraft.storage.node_files import wrapped_snapshots_path
@@ -29,45 +34,87 @@ class WrappedSnapshots:
 
     storage: the node's log store.
     adapters: the adapters that hold the app's state.
+    keeps_log: whether a restart may lose new snapshots, so that the log and the earlier snapshots must stay.
     """
 
     def __init__(self, app: RaftApp, storage: RaftStorage, adapters: SimpleAdapters) -> None:
         self._app = app
         self._adapters = adapters
         # An adapter is no wrapper, so place_snapshots() has checked its repository.
-        self._may_need_copies = storage.durable and not isinstance(app, SimpleAdapter)
+        self._is_watched = storage.durable and not isinstance(app, SimpleAdapter)
         self._needs_copies = False  # stays True, because a cache of the wrapper may answer a repeated attempt
+        self.keeps_log = False  # stays True for the same reason
+        self._stores_by_itself = False
         self._directory = wrapped_snapshots_path(storage) if storage.durable else ""
         self._has_warned = False
 
     @contextmanager
     def securing(self, index: int) -> Iterator[None]:
-        """Watch the first read of a snapshot that the app has just stored, and then copy the snapshot if necessary.
+        """Watch the first read of a snapshot that the app has just stored. Then copy it or keep the log, if necessary.
 
         A second read would prove nothing, because the wrapper may have a cache.
 
         Raises ConfigError if the snapshot may not replace the log, and StorageError if its copy can't be stored.
         """
-        adapters = self._adapters.all() if self._may_need_copies else []
-        reads_before = [adapter._count_memory_reads(index) for adapter in adapters]
+        adapters = self._adapters.all() if self._is_watched else []
+        reads_before = {adapter: adapter._count_memory_reads(index) for adapter in adapters}
         try:
             yield
         finally:
-            if reads_before != [adapter._count_memory_reads(index) for adapter in adapters]:
+            read = [adapter for adapter, count in reads_before.items() if adapter._count_memory_reads(index) != count]
+            if any(adapter._has_durable_repository() for adapter in read):
                 self._needs_copies = True
+            elif read and not self._stores_by_itself:
+                self._keep_log(read)
         if self._needs_copies:
-            self._copy(index)
+            self._copy(index, self._adapters.all())
 
     def secure(self, index: int) -> None:
         """Like securing(), for a fetched or restored snapshot, which the node does not read otherwise."""
-        if self._may_need_copies and any(adapter._has_in_memory(index) for adapter in self._adapters.all()):
+        if self._is_watched and any(adapter._has_in_memory(index) for adapter in self._adapters.all()):
             with self.securing(index):
                 for _ in self._app.open_snapshot(index):
                     pass
 
-    def _copy(self, index: int) -> None:
+    def note_start(self, index: int) -> None:
+        """Note that the node has started from this snapshot, which is the trial of a wrapper that stores by itself."""
+        if not self._is_watched or index in self.copied_indexes():
+            return
+        unplaced = [adapter for adapter in self._adapters.all() if not adapter._has_durable_repository()]
+        read = [adapter for adapter in unplaced if adapter._last_memory_read == index]
+        if any(adapter._may_lose_snapshots for adapter in read):
+            self._keep_log(read)  # an earlier node of this process has left the snapshot in memory
+        elif read:
+            self._stores_by_itself = True
+
+    def copy_if_lost(self, index: int, make_app: Callable[[], RaftApp]) -> None:
+        """Copy a restored snapshot, for which no log exists, if a new instance of the wrapper can't open it."""
+        if not self.keeps_log:
+            return
+        try:
+            for _ in make_app().open_snapshot(index):
+                pass
+        except StorageError:
+            self._copy(index, [adapter for adapter in self._adapters.all() if adapter._has_durable_repository()])
+        except Exception as error:
+            log.warning("it is unknown whether %s can start from its snapshot: %r", type(self._app).__name__, error)
+
+    def _keep_log(self, adapters: Iterable[SimpleAdapter]) -> None:
+        for adapter in adapters:
+            adapter._may_lose_snapshots = True
+        if not self.keeps_log:
+            self.keeps_log = True
+            log.warning(
+                "an app within %s has its snapshots only in memory: pass keep_beside() on to it, or give it a durable"
+                " repository. Until a restart has shown that the wrapper stores them by itself, the node keeps its"
+                " whole log. After it has fetched a snapshot, it may be unable to restart",
+                type(self._app).__name__,
+            )
+
+    def _copy(self, index: int, adapters: Iterable[SimpleAdapter]) -> None:
+        """Store a copy of the snapshot. Raises ConfigError unless all these adapters write plain files too."""
         name = type(self._app).__name__
-        if not self._directory or not all(adapter._has_plain_repository() for adapter in self._adapters.all()):
+        if not self._directory or not all(adapter._has_plain_repository() for adapter in adapters):
             raise ConfigError(
                 f"an app within {name} has no place of its own for snapshots, so a restart would lose the state: give"
                 " each app a directory, with to_raft_app(app, FileRepository(directory))"

@@ -21,6 +21,7 @@ from geraft.app import RaftApp
 from geraft.common.versions import READ_LEASE_LEVEL
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
 from geraft.core.entries import to_microseconds
+from geraft.core.events import LogCompacted
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.applying.applier import Applier
@@ -181,6 +182,13 @@ class NodeComponents:
         self.readers = self.readers_kind(
             app, settings.read_threads, on_crash, app_pool, self.key_authorizer, applier.read_gate
         )
+
+    def _compact_log(self, effect: CompactLog) -> None:
+        """Have the store cut the log, unless a restart may lose the snapshots (docs/hazards.md, rule 44)."""
+        if self.snapshot_manager.catalogue.wrapped.keeps_log:
+            self.events.put(LogCompacted(base=self.raft.log.base))
+        else:
+            self.log_writer.queue.put(effect)
 
     def _spans(self, name: str) -> TraceSpans:
         return TraceSpans(name, partial(self.dispatcher.send, signals.write_traced))
@@ -348,7 +356,7 @@ class NodeComponents:
             {
                 Persist: partial(self._anchor.persist, self.raft),
                 RecordSnapshot: log_writer.queue.put,
-                CompactLog: log_writer.queue.put,
+                CompactLog: self._compact_log,
                 LoadEntries: self.log_reader.queue.put,
             }
         )
