@@ -238,6 +238,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         if is_displaced or not self.repository.durable:
             self._memory_reads[snapshot_index] += 1
             self._last_memory_read = snapshot_index
+            if not self._nodes:
+                self._announce()
         return chunks
 
     def _is_displaced(self, snapshot_index: int) -> bool:

@@ -330,12 +330,6 @@ def _fill(
     if not hasattr(app, "databases_directory") and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
         raise _missing_class(class_name_in(moment.chunks()))
     app.keep_beside(store.snapshots_path)
-
-    def make_second_app() -> RaftApp:
-        second, _ = make_app_and_storage(storage, directory, "full", factory)
-        second.keep_beside(store.snapshots_path)
-        return second
-
     adapters = SimpleAdapters()
     wrapped = WrappedSnapshots(app, store, adapters)
     with adapters.loading(), contextlib.ExitStack() as stack:
@@ -348,7 +342,6 @@ def _fill(
         if moment.log is not None:
             kept = _apply_later_entries(app, moment.log, kept, moment.last_entry, adapters, wrapped)
             origin = f"{moment.cluster_id} at {kept.last_entry.term}.{kept.index}"  # logs may end differently
-        wrapped.copy_if_lost(kept.index, make_second_app)
     time = time_in_session_table(kept.sessions)
     store.open()
     try:

@@ -147,7 +147,7 @@ class SimpleAdapters:
 
 
 present_adapters: ContextVar[SimpleAdapters | None] = ContextVar("present_adapters", default=None)
-"""The adapters of the applier that works in this thread or greenlet."""
+"""The adapters of the node that applies entries or checks a new snapshot in this thread or greenlet."""
 
 _loading: set[SimpleAdapters] = set()
 os.register_at_fork(after_in_child=_loading.clear)

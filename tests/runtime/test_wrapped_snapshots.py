@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, PooledWrapper, Wrapper
+from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, PooledWrapper, Wrapper, in_another_thread
 from runtime_parts import QUICK, wait_until
 
 from geraft import FileRepository, MemoryRepository, RaftApp, RaftNode, SqliteStorage, to_raft_app
@@ -41,6 +41,13 @@ class Indenting(Orders):
 
     def snapshot(self) -> bytes:
         return json.dumps(self.orders, indent=1).replace("\n", "").encode()
+
+
+class Numbering(Orders):
+    """Does not depend on the indexes of its commands."""
+
+    def process_write(self, request: bytes, entry_index: int) -> Any:
+        return super().process_write(request, len(self.orders))
 
 
 class Unplaced(Wrapper):
@@ -168,6 +175,46 @@ class EncryptingAtRead(Wrapper):
         self.inner.install_snapshot(snapshot_index)
 
 
+class RestoringDirectly(EncryptingAtRead, CopyingWrapper):
+    """Does not pass its stored snapshots through the result of to_raft_app()."""
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        snapshot = None if snapshot_index is None else b"".join(self.open_snapshot(snapshot_index))
+        self.inner.app.restore(snapshot)  # type: ignore[attr-defined]
+
+
+class OnDemand(Wrapper):
+    """Creates its app for the first command. Until then, it provides a snapshot without having stored it."""
+
+    def __init__(self) -> None:
+        self.apps: list[RaftApp] = []
+
+    @property
+    def inner(self) -> RaftApp:  # type: ignore[override]
+        if not self.apps:
+            self.apps.append(to_raft_app(Numbering()))
+            self.apps[0].install_snapshot(None)
+        return self.apps[0]
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        self.apps.clear()
+
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], None] | None:
+        return self.inner.copy_snapshot(snapshot_index) if self.apps else lambda: None
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        has_stored = self.apps and snapshot_index in self.inner.list_snapshots()
+        return self.inner.open_snapshot(snapshot_index) if has_stored else iter([b"{}"])
+
+
+class OnDemandPooled(OnDemand):
+    def process_write(self, request: bytes, entry_index: int) -> Any:
+        return in_another_thread(super().process_write, request, entry_index)
+
+    def copy_snapshot(self, snapshot_index: int) -> None:
+        return None
+
+
 class Growing(Shards):
     """Has got a second app, which keep_beside() does not reach, and which older snapshots lack."""
 
@@ -186,6 +233,15 @@ class Growing(Shards):
         yield from self.apps[0].open_snapshot(snapshot_index)
         if snapshot_index in self.apps[1].list_snapshots():
             yield from self.apps[1].open_snapshot(snapshot_index)
+
+
+class Seeding(Growing):
+    """Gives its second app an initial state in the form of a snapshot."""
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        if snapshot_index is not None:
+            self.apps[1].save_snapshot([b""], snapshot_index)
+        super().install_snapshot(snapshot_index)
 
 
 class Caching(Unplaced):
@@ -252,6 +308,7 @@ IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "in a list": lambda: shards(Shards, 1),
     "several in a list": lambda: shards(Shards, 1, 2),
     "behind a cache": lambda: Caching(to_raft_app(Orders())),
+    "created in another thread": OnDemandPooled,
     "in another thread": lambda: UnplacedPooled(to_raft_app(Orders())),
 }
 
@@ -286,17 +343,40 @@ def test_rule_44_memory_of_the_same_process_does_not_count_as_a_restart(tmp_path
         assert node.read(b"") == state
 
 
-def test_rule_44_last_snapshot_on_disk_stays_beside_those_in_memory(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("kind", "first"), [(Growing, CopyingWrapper), (Seeding, CopyingWrapper), (Growing, Preloading)]
+)
+def test_rule_44_last_snapshot_on_disk_stays_beside_those_of_an_added_app(
+    tmp_path: Path, kind: type[Shards], first: type[Wrapper]
+) -> None:
     directory = Directory(tmp_path)
-    with directory.node(shards(PlacedShards, 1), config=CUTTING) as node:
-        state = write_and_cut(node)
+    for _ in range(2):
+        with directory.node(first(to_raft_app(Orders())), config=CUTTING) as node:
+            state = write_with_snapshots(node)
     for _ in range(3):
-        with directory.node(shards(Growing, 1, 2), config=CUTTING) as node:
+        with directory.node(kind(first(to_raft_app(Orders())), to_raft_app(Orders(2))), config=CUTTING) as node:
             assert node.read(b"").startswith(state)
             state = write_with_snapshots(node)
 
 
-@pytest.mark.parametrize("kind", [Preloading, EncryptingAtRead])
+@pytest.mark.parametrize("has_newer", [False, True], ids=["as the only snapshot", "before a lost one"])
+def test_rule_44_snapshot_of_an_empty_state_does_not_show_that_a_wrapper_stores(
+    tmp_path: Path, has_newer: bool
+) -> None:
+    directory, state = Directory(tmp_path), None
+    with directory.node(OnDemand(), config=CUTTING) as node:
+        node.wait_until_applied(1)
+        assert node.take_snapshot() > 0
+        if has_newer:
+            node.apply(b"")
+            node.take_snapshot()
+    for _ in range(3):
+        with directory.node(OnDemand(), config=CUTTING) as node:
+            assert state is None or node.read(b"") == state
+            state = write_with_snapshots(node)
+
+
+@pytest.mark.parametrize("kind", [Preloading, EncryptingAtRead, RestoringDirectly])
 def test_wrapper_that_encrypts_gets_no_copy_and_cuts_its_log_after_a_restart(
     tmp_path: Path, kind: type[Wrapper]
 ) -> None:

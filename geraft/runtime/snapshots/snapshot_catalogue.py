@@ -361,6 +361,7 @@ class SnapshotCatalogue:
                 if snapshot.index in skipped:
                     raise skipped[snapshot.index]
                 self._check(snapshot)
+                verified = self.wrapped.read_in_memory(snapshot.index)
                 self._app.install_snapshot(snapshot.index)
             except StorageError as error:
                 _raise_if_disk_full(snapshot, error)
@@ -383,7 +384,8 @@ class SnapshotCatalogue:
                 error.add_note(f"The app can't load {advice}.")
                 raise
             chosen = snapshot
-            self.wrapped.note_start(snapshot.index)
+            has_changed = any(other.checksum != snapshot.checksum for other in state.snapshots)
+            self.wrapped.note_start(snapshot.index, verified, is_conclusive=has_changed and not self.damaged)
             break
         if chosen is None:
             if state.base.index > 0:

@@ -15,13 +15,15 @@ A wrapper that answers from another source has stored the snapshot by itself.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from weakref import WeakSet
 
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError, StorageError
-from geraft.replicated.simple_adapter import SimpleAdapter, SimpleAdapters
+from geraft.errors import ConfigError
+from geraft.replicated.simple_adapter import SimpleAdapter, SimpleAdapters, present_adapters
 from geraft.storage.base import RaftStorage
 from geraft.storage.node_files import wrapped_snapshots_path
 from geraft.storage.snapshot_repositories import FileRepository, snapshot_files
@@ -45,6 +47,7 @@ class WrappedSnapshots:
         self._needs_copies = False  # stays True, because a cache of the wrapper may answer a repeated attempt
         self.keeps_log = False  # stays True for the same reason
         self._stores_by_itself = False
+        self._left_out: WeakSet[SimpleAdapter] = WeakSet()  # adapters that the start has not brought back
         self._directory = wrapped_snapshots_path(storage) if storage.durable else ""
         self._has_warned = False
 
@@ -56,18 +59,25 @@ class WrappedSnapshots:
 
         Raises ConfigError if the snapshot may not replace the log, and StorageError if its copy can't be stored.
         """
-        adapters = self._adapters.all() if self._is_watched else []
-        reads_before = {adapter: adapter._count_memory_reads(index) for adapter in adapters}
+        if not self._is_watched:
+            yield
+            return
+        reads_before = self._count_reads(index)
+        token = present_adapters.set(self._adapters)  # for an adapter that the wrapper has created in another thread
         try:
             yield
         finally:
-            read = [adapter for adapter, count in reads_before.items() if adapter._count_memory_reads(index) != count]
+            present_adapters.reset(token)
+            read = list(self._count_reads(index) - reads_before)
             if any(adapter._has_durable_repository() for adapter in read):
                 self._needs_copies = True
-            elif read and not self._stores_by_itself:
+            elif any(not self._stores_by_itself or adapter in self._left_out for adapter in read):
                 self._keep_log(read)
         if self._needs_copies:
-            self._copy(index, self._adapters.all())
+            self._copy(index)
+
+    def _count_reads(self, index: int) -> Counter[SimpleAdapter]:
+        return Counter({adapter: adapter._count_memory_reads(index) for adapter in self._adapters.all()})
 
     def secure(self, index: int) -> None:
         """Like securing(), for a fetched or restored snapshot, which the node does not read otherwise."""
@@ -76,28 +86,34 @@ class WrappedSnapshots:
                 for _ in self._app.open_snapshot(index):
                     pass
 
-    def note_start(self, index: int) -> None:
-        """Note that the node has started from this snapshot, which is the trial of a wrapper that stores by itself."""
+    def read_in_memory(self, index: int) -> list[SimpleAdapter]:
+        """Return the adapters without a durable repository whose last opened snapshot has this index."""
+        return [adapter for adapter in self._unplaced() if adapter._last_memory_read == index]
+
+    def note_start(self, index: int, verified: Sequence[SimpleAdapter], *, is_conclusive: bool) -> None:
+        """Note that the node has started from this snapshot, which is the trial of a wrapper that stores by itself.
+
+        verified: the result of read_in_memory() between the check of the snapshot and its installation.
+        is_conclusive: False if the snapshot may be that of an empty state, which a wrapper provides without storing it.
+        """
         if not self._is_watched or index in self.copied_indexes():
             return
-        unplaced = [adapter for adapter in self._adapters.all() if not adapter._has_durable_repository()]
-        read = [adapter for adapter in unplaced if adapter._last_memory_read == index]
-        if any(adapter._may_lose_snapshots for adapter in read):
-            self._keep_log(read)  # an earlier node of this process has left the snapshot in memory
-        elif read:
-            self._stores_by_itself = True
-
-    def copy_if_lost(self, index: int, make_app: Callable[[], RaftApp]) -> None:
-        """Copy a restored snapshot, for which no log exists, if a new instance of the wrapper can't open it."""
-        if not self.keeps_log:
+        unplaced = self._unplaced()
+        if any(adapter._may_lose_snapshots for adapter in unplaced):
+            self._keep_log(unplaced)  # an earlier node of this process may have left the snapshot in memory
             return
-        try:
-            for _ in make_app().open_snapshot(index):
-                pass
-        except StorageError:
-            self._copy(index, [adapter for adapter in self._adapters.all() if adapter._has_durable_repository()])
-        except Exception as error:
-            log.warning("it is unknown whether %s can start from its snapshot: %r", type(self._app).__name__, error)
+        if not is_conclusive:
+            return
+        # The files of other adapters may have provided the snapshot, while its installation only set up a new app.
+        has_files = any(adapter._has_durable_repository() for adapter in self._adapters.all())
+        brought_back = verified if has_files else self.read_in_memory(index)
+        self._stores_by_itself = bool(brought_back) or not has_files
+        if brought_back:
+            self._left_out = WeakSet(adapter for adapter in unplaced if adapter not in brought_back)
+
+    def _unplaced(self) -> list[SimpleAdapter]:
+        adapters = self._adapters.all() if self._is_watched else []
+        return [adapter for adapter in adapters if not adapter._has_durable_repository()]
 
     def _keep_log(self, adapters: Iterable[SimpleAdapter]) -> None:
         for adapter in adapters:
@@ -107,14 +123,13 @@ class WrappedSnapshots:
             log.warning(
                 "an app within %s has its snapshots only in memory: pass keep_beside() on to it, or give it a durable"
                 " repository. Until a restart has shown that the wrapper stores them by itself, the node keeps its"
-                " whole log. After it has fetched a snapshot, it may be unable to restart",
+                " whole log. If the wrapper does not store them, a restored or fetched snapshot is lost at a restart",
                 type(self._app).__name__,
             )
 
-    def _copy(self, index: int, adapters: Iterable[SimpleAdapter]) -> None:
-        """Store a copy of the snapshot. Raises ConfigError unless all these adapters write plain files too."""
+    def _copy(self, index: int) -> None:
         name = type(self._app).__name__
-        if not self._directory or not all(adapter._has_plain_repository() for adapter in adapters):
+        if not self._directory or not all(adapter._has_plain_repository() for adapter in self._adapters.all()):
             raise ConfigError(
                 f"an app within {name} has no place of its own for snapshots, so a restart would lose the state: give"
                 " each app a directory, with to_raft_app(app, FileRepository(directory))"
