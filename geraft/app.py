@@ -73,6 +73,9 @@ class RaftApp(AppBase, ABC):
 
     A node with a log on disk rejects an app that sets durable_snapshots to False. The node deletes the log entries that
     a snapshot covers, so it could not rebuild the state if a restart lost the snapshot.
+
+    Set it to True in a wrapper that stores the snapshots of a result of to_raft_app() by itself. The node then does not
+    check whether they exist only in the memory of that result.
     """
 
     reads_in_callers: bool = True

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import os
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple, NoReturn
@@ -184,7 +183,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._applied_count = self._refused_count = 0
         self._counts_at: dict[int | None, _Counts] = {None: self._counts()}  # by the index of a snapshot
         self._displaced = MemoryRepository()  # the snapshots whose place another adapter of the node has taken
-        self._memory_reads: Counter[int] = Counter()  # by the index of a snapshot
+        self._is_refilled = False  # whether the wrapper has loaded snapshots of its own before the start
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
@@ -222,34 +221,51 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def save_in_repository(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
         """Save the snapshot. If that would overwrite the snapshot of another app within a wrapper, keep it in memory.
 
-        The node then stores a copy, if the wrapper's snapshot needs these bytes (runtime/snapshots/wrapped_snapshots).
+        The node then rejects the wrapper's snapshot, if that needs both (runtime/snapshots/wrapped_snapshots.py).
         """
-        place = _place_of(self.repository)
-        if all(adapters.claim(self, place, snapshot_index) for adapters in self._nodes):
+        if self._claim(snapshot_index):
             self.repository.save(snapshot_index, chunks)
             self._displaced.delete(snapshot_index)
         else:
             self._displaced.save(snapshot_index, chunks)
 
+    def _claim(self, snapshot_index: int) -> bool:
+        """Return whether a snapshot of this index would overwrite that of no other adapter."""
+        place = _place_of(self.repository)
+        if all(adapters.claim(self, place, snapshot_index) for adapters in self._nodes):
+            return True
+        # Repositories of a user's class may share a directory, and yet have their own files.
+        return type(self.repository) not in (FileRepository, FsspecRepository) and not self._has_stored(snapshot_index)
+
     def open_in_repository(self, snapshot_index: int) -> Iterator[bytes]:
         """Return the chunks that save_in_repository() has got."""
-        is_displaced = self._is_displaced(snapshot_index)
-        chunks = (self._displaced if is_displaced else self.repository).open(snapshot_index)
-        if is_displaced or not self.repository.durable:
-            self._memory_reads[snapshot_index] += 1
-            self._last_memory_read = snapshot_index
-            if not self._nodes:
-                self._announce()
-        return chunks
+        if not self._nodes and self._may_lose(snapshot_index):
+            self._announce()
+        return (self._displaced if self._is_displaced(snapshot_index) else self.repository).open(snapshot_index)
 
     def _is_displaced(self, snapshot_index: int) -> bool:
-        """Return whether the repository has other bytes than this adapter has saved, because another was first."""
         if snapshot_index not in self._displaced.indexes():
             return False
         try:
             return b"".join(self.repository.open(snapshot_index)) != b"".join(self._displaced.open(snapshot_index))
         except (StorageError, OSError):
             return True
+
+    def _store_displaced(self, snapshot_index: int) -> None:
+        self.repository.save(snapshot_index, self._displaced.open(snapshot_index))
+
+    def _may_lose(self, snapshot_index: int) -> bool:
+        return not self.repository.durable and not self._is_refilled and self._has_stored(snapshot_index)
+
+    @contextlib.contextmanager
+    def _without_memory_of(self, snapshot_index: int) -> Iterator[None]:
+        memory = self._displaced if snapshot_index in self._displaced.indexes() else self.repository
+        chunks = list(memory.open(snapshot_index))
+        memory.delete(snapshot_index)
+        try:
+            yield
+        finally:
+            memory.save(snapshot_index, chunks)
 
     def process_read(self, request: bytes) -> bytes:
         return self.app.process_read(request)
@@ -306,18 +322,6 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
     def _has_stored(self, snapshot_index: int) -> bool:
         return snapshot_index in self.repository.indexes()
-
-    def _has_in_memory(self, snapshot_index: int) -> bool:
-        return snapshot_index in (self._displaced if self.repository.durable else self.repository).indexes()
-
-    def _count_memory_reads(self, snapshot_index: int) -> int:
-        return self._memory_reads[snapshot_index]
-
-    def _has_durable_repository(self) -> bool:
-        return self.repository.durable
-
-    def _has_plain_repository(self) -> bool:
-        return type(self.repository) is FileRepository
 
     def _geraft_extension(self, outer: object) -> NodeExtension:
         return extension_of(self.app, outer)
@@ -384,8 +388,13 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         return None if snapshot_index is None else b"".join(self.open_snapshot(snapshot_index))
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
-        self._announce_if_unowned()
+        self._announce_for_saving()
         self.save_in_repository(snapshot_index, chunks)
+
+    def _announce_for_saving(self) -> None:
+        self._announce_if_unowned()
+        if not self._nodes:  # no node is loading a state, so the wrapper has brought this snapshot by itself
+            self._is_refilled = True
 
     def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
         make = self._copies.pop(snapshot_index, None)
@@ -395,7 +404,6 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
 
     def delete_snapshot(self, snapshot_index: int) -> None:
         self._copies.pop(snapshot_index, None)
-        self._memory_reads.pop(snapshot_index, None)
         self._counts_at.pop(snapshot_index, None)
         self._displaced.delete(snapshot_index)
         self.repository.delete(snapshot_index)

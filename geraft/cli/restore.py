@@ -43,7 +43,7 @@ from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeFull, StorageForeign, Unreachable
 from geraft.names import is_loopback, split_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.snapshots.snapshot_catalogue import measure
+from geraft.runtime.snapshots.snapshot_measure import measure
 from geraft.storage import LOG_NAMES
 from geraft.threads.native import monotonic
 
@@ -283,7 +283,7 @@ def _apply_later_entries(
         raise Failed(f"the {type(app).__name__} can't copy its state, so only a full backup can be restored: name one")
     with progress_bar("saving the state"):
         store()
-        with wrapped.securing(last.index):
+        with wrapped.checking(last.index):
             size_bytes, checksum = measure(app.open_snapshot(last.index))
     try:
         check_not_empty(app, adapters.all(), last.index, size_bytes)
@@ -293,7 +293,6 @@ def _apply_later_entries(
         app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
     if last.index > begin.index:
         app.delete_snapshot(begin.index)
-        wrapped.delete_copy(begin.index)
     return replace(begin, last_entry=last, size_bytes=size_bytes, checksum=checksum, sessions=sessions)
 
 
@@ -336,7 +335,7 @@ def _fill(
         stack.callback(open_empty(app))
         with progress_bar("copying the state", kept.size_bytes) as show:
             app.save_snapshot(counted(moment.chunks(), show), kept.index)
-            wrapped.secure(kept.index)
+            wrapped.check(kept.index)
         with explain_state_errors(without_secrets(source)), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:

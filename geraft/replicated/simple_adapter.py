@@ -31,12 +31,6 @@ class SimpleAdapter(ABC):
     _nodes: tuple[SimpleAdapters, ...] = ()
     """The adapters of the node that runs this adapter. There are several as long as that node is uncertain."""
 
-    _last_memory_read: int | None = None
-    """The index of the last snapshot that was opened in memory."""
-
-    _may_lose_snapshots = False
-    """Whether a node has recorded snapshots that may exist only in the memory of this adapter."""
-
     def _announce(self) -> None:
         """Add this adapter to those of the applier that is calling it, if any.
 
@@ -79,20 +73,20 @@ class SimpleAdapter(ABC):
         """Return whether the snapshot of this index is one of the SimpleRaftApp."""
 
     @abstractmethod
-    def _has_in_memory(self, snapshot_index: int) -> bool:
-        """Return whether this adapter has a snapshot of this index that the end of the process would lose."""
+    def _may_lose(self, snapshot_index: int) -> bool:
+        """Return whether the snapshot is in a repository that is not durable, and that the wrapper does not refill."""
 
     @abstractmethod
-    def _count_memory_reads(self, snapshot_index: int) -> int:
-        """Return how often such a snapshot has been opened."""
+    def _is_displaced(self, snapshot_index: int) -> bool:
+        """Return whether the repository has other bytes than this adapter has saved, because another was first."""
 
     @abstractmethod
-    def _has_durable_repository(self) -> bool:
-        """Return whether the snapshots in the repository survive the end of the process."""
+    def _store_displaced(self, snapshot_index: int) -> None:
+        """Replace those other bytes by the bytes of this adapter."""
 
     @abstractmethod
-    def _has_plain_repository(self) -> bool:
-        """Return whether the repository is known to write plain files. With any other, the state may be secret."""
+    def _without_memory_of(self, snapshot_index: int) -> AbstractContextManager[None]:
+        """Within the context, lack the displaced or not durable bytes of the snapshot, as after a restart."""
 
 
 class SimpleAdapters:

@@ -31,7 +31,7 @@ SUFFIXES = "|".join(map(re.escape, STORE_SUFFIXES + TRANSIENT_SUFFIXES))
 LOGS = "|".join(map(re.escape, LOG_NAMES.values()))
 NODE_FILE = re.compile(
     rf"(?:{LOGS})(?:{SUFFIXES})?(?:/.+)?"
-    r"|snapshots(?:-wrapped)?/snapshot-\d+|databases/.+\.(?:pages|data)(?:-\w+)?|data\.db(?:-wal|-shm|-journal)?"
+    r"|snapshots/snapshot-\d+|databases/.+\.(?:pages|data)(?:-\w+)?|data\.db(?:-wal|-shm|-journal)?"
 )
 """Paths relative to a data directory."""
 
@@ -51,10 +51,7 @@ def _is_node_file(name: str, directory: Path) -> bool:
     if not name.startswith("log."):
         return False
     logs = (rf"log\.{re.escape(kind)}" for kind in kinds_of_other_logs(directory))
-    return any(
-        re.fullmatch(rf"{log}(?:{SUFFIXES}|-snapshots(?:-wrapped)?|-databases|-data\.db)?(?:/.+)?", name)
-        for log in logs
-    )
+    return any(re.fullmatch(rf"{log}(?:{SUFFIXES}|-snapshots|-databases|-data\.db)?(?:/.+)?", name) for log in logs)
 
 
 def kinds_of_other_logs(directory: Path) -> list[str]:
@@ -79,14 +76,7 @@ def find_snapshots(storage: RaftStorage) -> str:
     is_of_plugin = name.startswith("log.") and not _is_data_directory(Path(directory))
     if is_of_plugin and _has_snapshots(usual) and not _has_snapshots(storage.snapshots_path):
         return usual
-    if _has_snapshots(copies := wrapped_snapshots_path(storage)) and not _has_snapshots(storage.snapshots_path):
-        return copies
     return storage.snapshots_path
-
-
-def wrapped_snapshots_path(storage: RaftStorage) -> str:
-    """Return the directory for the node's copies of snapshots that a wrapper keeps in memory; "" if there is none."""
-    return storage.snapshots_path and f"{storage.snapshots_path}-wrapped"
 
 
 def _has_snapshots(directory: str) -> bool:

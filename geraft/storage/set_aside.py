@@ -40,15 +40,7 @@ LOG_SUFFIXES = (
     ".commit",
     ".spared",
 )
-STATE_NAMES = (
-    "snapshots",
-    "snapshots-wrapped",
-    "databases",
-    "data.db",
-    "data.db-wal",
-    "data.db-shm",
-    "data.db-journal",
-)
+STATE_NAMES = ("snapshots", "databases", "data.db", "data.db-wal", "data.db-shm", "data.db-journal")
 
 
 def can_be_set_aside(storage: RaftStorage, snapshots_directory: str) -> bool:

@@ -85,6 +85,14 @@ class Sharing(Placed):
         super().save_snapshot(chunks, snapshot_index)
 
 
+class Joining(Sharing):
+    """Needs the bytes of both apps for its snapshot."""
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        yield from self.second.open_snapshot(snapshot_index)
+        yield from super().open_snapshot(snapshot_index)
+
+
 class Encrypting(InList):
     """Stores its snapshots by itself, with reversed bytes, and reads them from the memory of its app."""
 
@@ -128,7 +136,7 @@ def test_rule_44_restored_wrapper_has_its_state(tmp_path: Path, later: bytes, us
     site = Site(tmp_path, Placed, later)
     done = run_here(*site.restore_command(Placed), *(["--log", str(tmp_path / "old")] if uses_log else []))
     assert done.returncode == 0, done.stderr
-    assert len(list((tmp_path / "new").glob("snapshots*/snapshot-*"))) == 1
+    assert len(list((tmp_path / "new").glob("snapshots/snapshot-*"))) == 1
     with site.node("new", Placed) as node:
         assert node.read(b"") == content
 
@@ -138,7 +146,7 @@ def test_restore_warns_of_a_wrapper_that_may_lose_its_snapshot(tmp_path: Path) -
     command = [sys.executable, "-m", "geraft", *site.restore_command(InList), "--log", str(tmp_path / "old")]
     done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
-    assert "pass keep_beside() on" in done.stderr
+    assert "can't restart from a restored" in done.stderr
 
 
 def test_rule_44_restored_apps_do_not_overwrite_each_other(tmp_path: Path) -> None:
@@ -147,6 +155,13 @@ def test_rule_44_restored_apps_do_not_overwrite_each_other(tmp_path: Path) -> No
     assert done.returncode == 0, done.stderr
     with site.node("new", Sharing) as node:
         assert node.read(b"") == b"saved"
+
+
+def test_rule_44_restore_refuses_apps_that_need_the_same_file(tmp_path: Path) -> None:
+    done = run_here(*Site(tmp_path, Placed, b"later").restore_command(Joining))
+    assert done.returncode != 0
+    assert "give each app a directory" in done.stderr
+    assert not list((tmp_path / "new").rglob("log.db"))
 
 
 def test_restore_writes_no_plain_copy_for_a_wrapper_that_stores_by_itself(tmp_path: Path) -> None:

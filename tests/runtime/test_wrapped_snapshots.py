@@ -1,4 +1,4 @@
-"""A node can restart from the snapshots of a wrapper, wherever the apps within the wrapper store them."""
+"""The snapshots of a wrapper replace the log only if they pass the trial of a restart."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, PooledWra
 from runtime_parts import QUICK, wait_until
 
 from geraft import FileRepository, MemoryRepository, RaftApp, RaftNode, SqliteStorage, to_raft_app
-from geraft.errors import SnapshotFailed, StorageCorrupt, StorageForeign
+from geraft.errors import SnapshotFailed
 from geraft.objects.app import ObjectApp
-from geraft.storage.snapshot_repositories import snapshot_files
+from geraft.simple import SnapshotRepository
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
@@ -158,6 +158,15 @@ class Preloading(Encrypting):
         return self.inner.open_snapshot(snapshot_index)
 
 
+class Refilling(Encrypting):
+    """Reads from the memory of its app, and refills that memory if a snapshot is missing."""
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        if snapshot_index not in self.inner.list_snapshots():
+            self.inner.save_snapshot(self.files.open(snapshot_index), snapshot_index)
+        return self.inner.open_snapshot(snapshot_index)
+
+
 class EncryptingAtRead(Wrapper):
     """Has only the seven methods, so it stores a new snapshot when the node first reads it."""
 
@@ -255,8 +264,28 @@ class Caching(Unplaced):
         yield self.read_whole(snapshot_index)
 
 
-class PlacedCaching(Caching):
-    keep_beside = Wrapper.keep_beside
+class Declaring(Preloading):
+    durable_snapshots = True
+
+
+class Prefixed(SnapshotRepository):
+    """Has its own files within a directory that it shares."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        self.local_directory = str(directory)
+        self.files = FileRepository(directory / name)
+
+    def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
+        self.files.save(snapshot_index, chunks)
+
+    def open(self, snapshot_index: int) -> Iterator[bytes]:
+        return self.files.open(snapshot_index)
+
+    def delete(self, snapshot_index: int) -> None:
+        self.files.delete(snapshot_index)
+
+    def indexes(self) -> list[int]:
+        return self.files.indexes()
 
 
 class UnplacedPooled(Unplaced, PooledWrapper):
@@ -269,10 +298,6 @@ def shards(kind: type[Shards], *prices: int) -> Shards:
 
 def unplaced() -> RaftApp:
     return Unplaced(to_raft_app(Orders()))
-
-
-def sharing() -> RaftApp:
-    return shards(PlacedShards, 1, 2, 3)
 
 
 def write_with_snapshots(node: RaftNode) -> bytes:
@@ -294,10 +319,6 @@ def write_and_cut(node: RaftNode) -> bytes:
     return node.read(b"")
 
 
-def copies_in(directory: Path) -> dict[int, str]:
-    return snapshot_files(str(directory / "snapshots-wrapped"))
-
-
 def files_with(text: bytes, directory: Path) -> list[Path]:
     return [path for path in directory.rglob("*") if path.is_file() and text in path.read_bytes()]
 
@@ -307,14 +328,14 @@ IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "with a repository in memory": lambda: Unplaced(to_raft_app(Orders(), MemoryRepository())),
     "in a list": lambda: shards(Shards, 1),
     "several in a list": lambda: shards(Shards, 1, 2),
-    "behind a cache": lambda: Caching(to_raft_app(Orders())),
     "created in another thread": OnDemandPooled,
     "in another thread": lambda: UnplacedPooled(to_raft_app(Orders())),
 }
 
-SHARING: dict[str, Callable[[], RaftApp]] = {
-    "directly": sharing,
-    "behind a cache": lambda: PlacedCaching(shards(PlacedShards, 1, 2)),
+SHARING: dict[str, Callable[[Path], RaftApp]] = {
+    "beside the log": lambda _: shards(PlacedShards, 1, 2, 3),
+    "elsewhere": lambda path: Shards(*(to_raft_app(Orders(price), FileRepository(path)) for price in (1, 2))),
+    "encrypted": lambda path: Shards(*(to_raft_app(Orders(price), Reversing(path)) for price in (1, 2))),
 }
 
 
@@ -328,8 +349,7 @@ def test_rule_44_snapshots_in_memory_do_not_replace_the_log(
             assert state is None or node.read(b"") == state
             state = write_with_snapshots(node)
             assert node.status().log_base_index == 0
-    assert caplog.text.count("pass keep_beside() on") == 3
-    assert not copies_in(tmp_path)
+    assert caplog.text.count("keeps its whole log") == 3
 
 
 def test_rule_44_memory_of_the_same_process_does_not_count_as_a_restart(tmp_path: Path) -> None:
@@ -376,49 +396,84 @@ def test_rule_44_snapshot_of_an_empty_state_does_not_show_that_a_wrapper_stores(
             state = write_with_snapshots(node)
 
 
-@pytest.mark.parametrize("kind", [Preloading, EncryptingAtRead, RestoringDirectly])
-def test_wrapper_that_encrypts_gets_no_copy_and_cuts_its_log_after_a_restart(
-    tmp_path: Path, kind: type[Wrapper]
+@pytest.mark.parametrize("kind", [Encrypting, Refilling, EncryptingAtRead, RestoringDirectly, Declaring])
+def test_wrapper_that_stores_by_itself_cuts_its_log_from_the_first_start(
+    tmp_path: Path, kind: type[Wrapper], caplog: pytest.LogCaptureFixture
 ) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(kind(to_raft_app(Orders())), config=CUTTING) as node:
-        first_state = write_with_snapshots(node)
-    with directory.node(kind(to_raft_app(Orders())), config=CUTTING) as node:
-        assert node.read(b"") == first_state
-        index = node.status().snapshot_index
-        state = write_and_cut(node)
-        wait_until(lambda: node.status().log_base_index > index)
-    with directory.node(kind(to_raft_app(Orders()))) as node:
-        assert node.read(b"") == state
-    assert not files_with(first_state[:-1], tmp_path)
-
-
-@pytest.mark.parametrize("make", SHARING.values(), ids=SHARING)
-def test_rule_44_apps_in_one_directory_survive_a_restart(tmp_path: Path, make: Callable[[], RaftApp]) -> None:
-    directory, state = Directory(tmp_path), None
+    directory, state = Directory(tmp_path), b""
     for _ in range(2):
-        with directory.node(make(), config=CUTTING) as node:
-            assert state is None or node.read(b"") == state
+        with directory.node(kind(to_raft_app(Orders())), config=CUTTING) as node:
+            assert node.read(b"") == state
+            index = node.status().snapshot_index
             state = write_and_cut(node)
-            wait_until(lambda: len(copies_in(tmp_path)) == 2)
+            wait_until(lambda index=index: node.status().log_base_index > index)
+    assert not files_with(state, tmp_path)
+    assert "keeps its whole log" not in caplog.text
+    assert ("only in memory" in caplog.text) == (kind is not Declaring)
+
+
+def test_wrapper_that_loads_its_snapshots_before_the_start_cuts_its_log(tmp_path: Path) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(Preloading(to_raft_app(Orders())), config=CUTTING) as node:
+        state = write_with_snapshots(node)
+    with directory.node(Preloading(to_raft_app(Orders())), config=CUTTING) as node:
+        assert node.read(b"") == state
+        index = node.status().snapshot_index
+        write_and_cut(node)
+        wait_until(lambda: node.status().log_base_index > index)
+
+
+def test_wrapper_with_a_cache_gets_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with Directory(tmp_path).node(Caching(to_raft_app(Orders()))) as node:
+        write_with_snapshots(node)
+    assert caplog.text.count("relies on that wrapper to store them") == 1
+
+
+def test_rule_44_forwarded_durability_of_one_app_is_no_declaration(tmp_path: Path) -> None:
+    class Forwarding(Growing):
+        @property
+        def durable_snapshots(self) -> bool:  # type: ignore[override]
+            return self.apps[0].durable_snapshots
+
+    with Directory(tmp_path).node(shards(Forwarding, 1, 2), config=CUTTING) as node:
+        write_with_snapshots(node)
+        assert node.status().log_base_index == 0
 
 
 @pytest.mark.parametrize("make", SHARING.values(), ids=SHARING)
-def test_rule_44_fetched_snapshot_in_memory_survives_a_restart(tmp_path: Path, make: Callable[[], RaftApp]) -> None:
+def test_rule_44_snapshot_of_apps_that_overwrite_each_other_is_rejected(
+    tmp_path: Path, make: Callable[[Path], RaftApp]
+) -> None:
+    directory = Directory(tmp_path / "node")
+    with directory.node(make(tmp_path / "shared"), config=CUTTING) as node:
+        for _ in range(2):
+            node.apply(b"")
+            with pytest.raises(SnapshotFailed, match="give each app a directory"):
+                node.take_snapshot()
+        state = node.read(b"")
+    assert not list(tmp_path.rglob("snapshot-*"))
+    with directory.node(make(tmp_path / "shared")) as node:
+        assert node.read(b"") == state
+
+
+def test_rule_44_fetched_snapshot_that_apps_overwrite_is_not_installed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
 
-    def member(id: str) -> RaftNode:
-        storage = SqliteStorage(tmp_path / id / "log.db")
-        return RaftNode(make(), storage, id=id, bootstrap=members, config=CUTTING)
+    def member(id: str, *, is_sharing: bool = False) -> RaftNode:
+        places = {price: tmp_path / id / ("shared" if is_sharing else str(price)) for price in (1, 2)}
+        app = Shards(*(to_raft_app(Orders(price), FileRepository(place)) for price, place in places.items()))
+        return RaftNode(app, SqliteStorage(tmp_path / id / "log.db"), id=id, bootstrap=members, config=CUTTING)
 
     with member("n1") as first, member("n2") as second:
         write_and_cut(first)
         state = write_and_cut(second)
+        with member("n3", is_sharing=True) as third:
+            wait_until(lambda: "overwrite each other" in caplog.text)
+            assert third.status().snapshot_index == 0
         with member("n3") as third:
             wait_until(lambda: third.status().snapshot_index and third.read(b"", consistency="stale") == state)
-        with member("n3") as third:
-            assert third.status().snapshot_index
-            wait_until(lambda: third.read(b"", consistency="stale") == state)
 
 
 def test_wrapper_around_an_object_survives_a_restart(tmp_path: Path) -> None:
@@ -446,104 +501,21 @@ def test_corrected_wrapper_cuts_the_log(tmp_path: Path) -> None:
         write_and_cut(node)
 
 
-def test_apps_with_their_own_directories_take_over_the_copies(tmp_path: Path) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(sharing(), config=CUTTING) as node:
-        state = write_and_cut(node)
-    apps = [to_raft_app(Orders(price), FileRepository(tmp_path / str(price))) for price in (1, 2, 3)]
-    with directory.node(PlacedShards(*apps), config=CUTTING) as node:
-        assert node.read(b"") == state
-        write_and_cut(node)
-        wait_until(lambda: not copies_in(tmp_path))
-
-
-def test_wrapper_that_forwards_the_place_gets_no_copies(tmp_path: Path) -> None:
+def test_wrapper_that_forwards_the_place_gets_no_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with Directory(tmp_path).node(Wrapper(to_raft_app(Orders())), config=CUTTING) as node:
         write_and_cut(node)
-    assert not (tmp_path / "snapshots-wrapped").exists()
+    assert "only in memory" not in caplog.text
 
 
-def test_wrapper_that_stores_by_itself_gets_no_plain_copy(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("kind", "price"), [(Mirrored, 1), (Shadowed, 2)])
+def test_rule_44_shared_directory_keeps_the_snapshot_that_the_wrapper_uses(
+    tmp_path: Path, kind: type[Shards], price: int
+) -> None:
     directory = Directory(tmp_path)
-    with directory.node(Encrypting(to_raft_app(Orders())), config=CUTTING) as node:
-        state = write_and_cut(node)
-    with directory.node(Encrypting(to_raft_app(Orders()))) as node:
-        assert node.read(b"") == state
-    assert not files_with(state, tmp_path)
-
-
-def test_snapshot_is_not_copied_past_a_repository_that_may_encrypt(tmp_path: Path) -> None:
-    wrapper = Shards(*(to_raft_app(Orders(price), Reversing(tmp_path / "shared")) for price in (1, 2)))
-    with Directory(tmp_path).node(wrapper) as node:
-        node.apply(b"")
-        with pytest.raises(SnapshotFailed, match="give each app a directory"):
-            node.take_snapshot()
-        assert not files_with(node.read(b""), tmp_path)
-
-
-def test_rule_44_snapshot_is_copied_at_a_second_attempt_that_a_cache_answers(tmp_path: Path) -> None:
-    (obstacle := tmp_path / "snapshots-wrapped").touch()
-    with Directory(tmp_path).node(SHARING["behind a cache"]()) as node:
-        node.apply(b"")
-        wait_until_idle(node)
-        with pytest.raises(SnapshotFailed):
-            node.take_snapshot()
-        obstacle.unlink()
-        assert node.take_snapshot() in copies_in(tmp_path)
-
-
-def test_wrong_copy_is_not_given_to_the_app(tmp_path: Path) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(sharing(), config=CUTTING) as node:
-        state = write_and_cut(node)
-    newest = max(copies_in(tmp_path))
-    FileRepository(tmp_path / "snapshots-wrapped").save(newest, [json.dumps({"1": 99}).encode()])
-    saved = []
-
-    class Watched(PlacedShards):
-        def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
-            saved.append(snapshot_index)
-            super().save_snapshot(chunks, snapshot_index)
-
-    with directory.node(shards(Watched, 1, 2, 3)) as node:
-        assert node.read(b"") == state
-    assert saved and newest not in saved
-
-
-def test_start_deletes_the_copies_that_a_crash_has_left(tmp_path: Path) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(sharing(), config=CUTTING) as node:
+    with directory.node(shards(kind, 1, 2), config=CUTTING) as node:
         write_and_cut(node)
-        wait_until(lambda: len(copies_in(tmp_path)) == 2)
-    place = tmp_path / "snapshots-wrapped"
-    recorded = set(place.iterdir())
-    FileRepository(place).save(1, [b"{}"])
-    (place / "snapshot-00000000000000000002.temporary").touch()
-    with directory.node(sharing()):
-        assert set(place.iterdir()) == recorded
-
-
-def test_copies_of_a_lost_log_are_kept(tmp_path: Path) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(sharing(), config=CUTTING) as node:
-        write_and_cut(node)
-    copies = copies_in(tmp_path)
-    for file in tmp_path.glob("log.db*"):
-        file.unlink()
-    with pytest.raises((StorageForeign, StorageCorrupt), match="Nothing was deleted"), directory.node(sharing()):
-        pass
-    assert copies and copies_in(tmp_path) == copies
-
-
-def test_rule_44_snapshot_in_memory_is_rejected_if_the_log_has_no_directory(tmp_path: Path) -> None:
-    class Remote(SqliteStorage):
-        snapshots_path = ""
-
-    apps = [to_raft_app(Orders(price), FileRepository(tmp_path / "shared")) for price in (1, 2)]
-    node = RaftNode(Shards(*apps), Remote(tmp_path / "log.db"), id="n1", bootstrap=Directory(tmp_path).members)
-    with node, pytest.raises(SnapshotFailed, match="a restart would lose the state"):
-        node.apply(b"")
-        node.take_snapshot()
+    with directory.node(shards(kind, 1, 2)) as node:
+        assert set(json.loads(node.read(b"").splitlines()[0]).values()) == {price}
 
 
 @pytest.mark.parametrize("kind", [Mirrored, Shadowed])
@@ -555,16 +527,22 @@ def test_apps_in_one_directory_may_write_other_bytes_for_the_same_state(tmp_path
             state = write_and_cut(node)
 
 
-@pytest.mark.parametrize("is_mirrored", [False, True], ids=["in their own directories", "with equal snapshots"])
-def test_several_apps_that_do_not_disturb_each_other_have_snapshots(tmp_path: Path, is_mirrored: bool) -> None:
-    def make() -> RaftApp:
-        if is_mirrored:
-            return shards(Shadowed, 1, 1)
-        return PlacedShards(*(to_raft_app(Orders(price), FileRepository(tmp_path / str(price))) for price in (1, 2)))
+SEPARATE: dict[str, Callable[[Path], RaftApp]] = {
+    "own directories": lambda path: PlacedShards(
+        *(to_raft_app(Orders(price), FileRepository(path / str(price))) for price in (1, 2))
+    ),
+    "own files": lambda path: Shards(*(to_raft_app(Orders(price), Prefixed(path, str(price))) for price in (1, 2))),
+    "equal snapshots": lambda _: shards(Shadowed, 1, 1),
+}
 
+
+@pytest.mark.parametrize("make", SEPARATE.values(), ids=SEPARATE)
+def test_several_apps_that_do_not_disturb_each_other_have_snapshots(
+    tmp_path: Path, make: Callable[[Path], RaftApp], caplog: pytest.LogCaptureFixture
+) -> None:
     directory = Directory(tmp_path)
-    with directory.node(make(), config=CUTTING) as node:
+    with directory.node(make(tmp_path / "apps"), config=CUTTING) as node:
         state = write_and_cut(node)
-    with directory.node(make()) as node:
+    with directory.node(make(tmp_path / "apps")) as node:
         assert node.read(b"") == state
-    assert not copies_in(tmp_path)
+    assert "only in memory" not in caplog.text

@@ -85,7 +85,7 @@ class SnapshotMaker:
     def on_fetch_started(self, index: int) -> None:
         """The app is about to store a snapshot of the leader."""
 
-    def secure(self, index: int) -> None:
+    def check_fetched(self, index: int) -> None:
         """The app has stored that snapshot. Raises if a restart could not use it."""
 
     def discard(self, index: int, *, fetched: bool) -> None:

@@ -134,7 +134,7 @@ class Installer:
         try:
             with self._adapters.loading():
                 snapshot = fetch.save(partial(self._save, fetch))
-            self._links.snapshots.secure(snapshot.index)
+            self._links.snapshots.check_fetched(snapshot.index)
         except Exception as error:
             self._links.snapshots.discard(fetch.last_entry.index, fetched=True)
             if isinstance(error, FetchCancelled):

@@ -2,7 +2,8 @@
 
 snapshot_manager    makes snapshots by copy or fold
 empty_snapshots     rejects the snapshot of an app that has stored nothing
-wrapped_snapshots   copies a wrapper's snapshot or keeps the log, if an app within it has the snapshot only in memory
+wrapped_snapshots   tries whether a restart would keep the snapshot of a wrapper
+snapshot_measure    the size and the checksum of a snapshot
 last_snapshot       the snapshot that a node makes as it stops, if its app's code may be edited
 snapshot_catalogue  which snapshots exist, are readable, and may be deleted
 snapshot_fetch      a snapshot that streams from the leader into the app

@@ -36,7 +36,7 @@ def make_last_snapshot(parts: NodeComponents) -> None:
         if store is None or not parts.store_opener.is_open:
             return
         store()
-        with catalogue.wrapped.securing(index):
+        with catalogue.wrapped.checking(index):
             size_bytes, checksum = catalogue.measure(index)
             check_not_empty(parts.app, applier.adapters.all(), index, size_bytes)
     except Exception as error:

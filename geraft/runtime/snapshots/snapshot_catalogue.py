@@ -16,12 +16,12 @@ from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageFailed, StorageForeign
 from geraft.runtime.extension import NodeExtension
+from geraft.runtime.snapshots.snapshot_measure import measure
 from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
 from geraft.storage.base import StoredState
 from geraft.storage.disk import REPLACEMENT_ADVICE, is_disk_full
 from geraft.threads.native import native_lock, start_native_thread
 from geraft.threads.queues import CooperativeLock
-from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
 
@@ -39,7 +39,7 @@ class SnapshotCatalogue:
     forget: a callback that removes a snapshot's record from the store, and then calls forgotten().
     found_damaged: a callback that is called once for each snapshot that turns out to be unreadable while the node runs.
     failed: a callback that is called for each snapshot that is unreadable at the start.
-    wrapped: the checks and copies for an app that wraps others.
+    wrapped: the checks for an app that wraps others.
     damaged: the errors of unreadable snapshots, by index.
     unrecorded: the indexes of new snapshots that the store is about to record.
     spared: the indexes of stored snapshots that may belong to another log, and must not be deleted.
@@ -230,7 +230,6 @@ class SnapshotCatalogue:
                 if index in self.spared:
                     return
             try:
-                self.wrapped.delete_copy(index)
                 self._app.delete_snapshot(index)
             except Exception:
                 log.exception("snapshot %d could not be deleted; the next start tries again", index)
@@ -323,24 +322,6 @@ class SnapshotCatalogue:
 
     # At the start
 
-    def return_copies(self, state: StoredState) -> None:
-        """Give a wrapper the recorded snapshots that it has kept only in memory. Call this before `recover` or `keep`.
-
-        The wrapper is not asked first whether it has them, because it could cache a wrong answer. A snapshot for which
-        this method fails counts as damaged later.
-        """
-        self.wrapped.delete_partial_copies()
-        copied = self.wrapped.copied_indexes()
-        for snapshot in state.snapshots:
-            if snapshot.index not in copied:
-                continue
-            try:
-                _compare(snapshot, *measure(self.wrapped.open_copy(snapshot.index)))
-                self._app.save_snapshot(self.wrapped.open_copy(snapshot.index), snapshot.index)
-            except Exception as error:
-                _raise_if_disk_full(snapshot, error)
-                log.error("the copy of snapshot %d can't be given to the app: %r", snapshot.index, error)
-
     def recover(self, state: StoredState, skipped: Mapping[int, StorageError]) -> Snapshot | None:
         """Install the newest readable snapshot in the app, and return it.
 
@@ -361,7 +342,6 @@ class SnapshotCatalogue:
                 if snapshot.index in skipped:
                     raise skipped[snapshot.index]
                 self._check(snapshot)
-                verified = self.wrapped.read_in_memory(snapshot.index)
                 self._app.install_snapshot(snapshot.index)
             except StorageError as error:
                 _raise_if_disk_full(snapshot, error)
@@ -384,8 +364,7 @@ class SnapshotCatalogue:
                 error.add_note(f"The app can't load {advice}.")
                 raise
             chosen = snapshot
-            has_changed = any(other.checksum != snapshot.checksum for other in state.snapshots)
-            self.wrapped.note_start(snapshot.index, verified, is_conclusive=has_changed and not self.damaged)
+            self.wrapped.check_memory(snapshot.index)  # an earlier node of this process may have left it in memory
             break
         if chosen is None:
             if state.base.index > 0:
@@ -412,7 +391,7 @@ class SnapshotCatalogue:
         self._recorded = {each.index: each for each in state.snapshots}
         if self.damaged:
             return  # the snapshots may be those of another log, which has recorded the same index
-        for index in sorted({*self._app.list_snapshots(), *self.wrapped.copied_indexes()}):
+        for index in self._app.list_snapshots():
             if index not in self._recorded and index not in self.spared:
                 log.info("snapshot %d was never recorded and is deleted", index)
                 self.delete(index)
@@ -432,16 +411,6 @@ def _compare(snapshot: Snapshot, size_bytes: int, checksum: int) -> None:
             f"snapshot {snapshot.index} has {size_bytes} bytes with checksum {checksum:08x}, but its record says"
             f" {snapshot.size_bytes} with {snapshot.checksum:08x}"
         )
-
-
-def measure(chunks: Iterator[bytes]) -> tuple[int, int]:
-    """Size in bytes and CRC-32 of all chunks together."""
-    size_bytes, checksum, yield_timer = 0, 0, YieldTimer()
-    for chunk in chunks:
-        yield_timer.yield_if_due()
-        size_bytes += len(chunk)
-        checksum = crc32(chunk, checksum)
-    return size_bytes, checksum
 
 
 def _run_in_new_thread(run: Callable[[], None]) -> None:

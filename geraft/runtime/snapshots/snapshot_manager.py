@@ -358,8 +358,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
         self.catalogue.on_fetch_started(index)
 
-    def secure(self, index: int) -> None:
-        self.catalogue.wrapped.secure(index)
+    def check_fetched(self, index: int) -> None:
+        self.catalogue.wrapped.check(index)
 
     def discard(self, index: int, *, fetched: bool) -> None:
         """Delete a snapshot that will not be recorded. fetched: whether it was fetched from the leader, completely or
@@ -594,7 +594,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         The snapshot is read in the same way as when it is sent to a follower.
         """
         try:
-            with self.catalogue.wrapped.securing(index):
+            with self.catalogue.wrapped.checking(index):
                 size_bytes, checksum = self.catalogue.measure(index)
                 check_not_empty(self._app, self._adapters.all(), index, size_bytes, by_growth=by_growth)
         except Exception as error:

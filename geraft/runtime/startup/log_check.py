@@ -193,8 +193,7 @@ class LogCheck:
 
     def _stored_snapshots(self) -> set[int]:
         app = self._parts.app
-        copied = self._parts.snapshot_manager.catalogue.wrapped.copied_indexes()
-        return copied.union(app.list_snapshots() if app.durable_snapshots else ())
+        return set(app.list_snapshots()) if app.durable_snapshots else set()
 
     def _snapshots_before_open(self) -> set[int]:
         """Return the snapshots that can be found without the locks of the store. Raises StorageLocked."""

@@ -64,7 +64,6 @@ def restore_app(
     Return the newest snapshot that is not newer than the restored state.
     """
     with applier.adapters.loading():
-        snapshot_manager.catalogue.return_copies(state)
         skipped = extension.before_restore(state, partial(read_log, storage))
         if applier.resume_from_app_disk(state):
             return snapshot_manager.keep(state)
