@@ -532,6 +532,9 @@ SEPARATE: dict[str, Callable[[Path], RaftApp]] = {
         *(to_raft_app(Orders(price), FileRepository(path / str(price))) for price in (1, 2))
     ),
     "own files": lambda path: Shards(*(to_raft_app(Orders(price), Prefixed(path, str(price))) for price in (1, 2))),
+    "own files, of which the snapshot has one": lambda path: Mirrored(
+        *(to_raft_app(Orders(price), Prefixed(path, str(price))) for price in (1, 2))
+    ),
     "equal snapshots": lambda _: shards(Shadowed, 1, 1),
 }
 
