@@ -8,15 +8,17 @@ from __future__ import annotations
 import contextlib
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple, NoReturn
+from zlib import crc32
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.app_base import AppBase
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError, Refused, StorageError
-from geraft.replicated.simple_adapter import NodeUnknown, SimpleAdapter
+from geraft.errors import ConfigError, Refused
+from geraft.replicated.simple_adapter import SHARING_ADVICE, NodeUnknown, SimpleAdapter
 from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of
 from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
@@ -170,6 +172,19 @@ class _FoldCopy(NamedTuple):
     make: Callable[[], bytes | Iterable[bytes]]
 
 
+class _SummedChunks:
+    """Passes chunks on. checksum: the CRC-32 of those that have passed."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = chunks
+        self.checksum = 0
+
+    def __iter__(self) -> Iterator[bytes]:
+        for chunk in self._chunks:
+            self.checksum = crc32(chunk, self.checksum)
+            yield chunk
+
+
 class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def __init__(self, app: SimpleRaftApp, repository: SnapshotRepository | None) -> None:
         self.app = app
@@ -182,8 +197,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._fold_copies: dict[int, _FoldCopy] = {}  # by index, during a fold
         self._applied_count = self._refused_count = 0
         self._counts_at: dict[int | None, _Counts] = {None: self._counts()}  # by the index of a snapshot
-        self._displaced = MemoryRepository()  # the snapshots whose place another adapter of the node has taken
-        self._is_refilled = False  # whether the wrapper has loaded snapshots of its own before the start
+        self._checksums: dict[int, int] = {}  # of the saved snapshots, by index
+        self._reads: Counter[int] = Counter()  # by the index of a snapshot
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
@@ -219,53 +234,60 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         return self._made
 
     def save_in_repository(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        """Save the snapshot. If that would overwrite the snapshot of another app within a wrapper, keep it in memory.
-
-        The node then rejects the wrapper's snapshot, if that needs both (runtime/snapshots/wrapped_snapshots.py).
-        """
-        if self._claim(snapshot_index):
-            self.repository.save(snapshot_index, chunks)
-            self._displaced.delete(snapshot_index)
-        else:
-            self._displaced.save(snapshot_index, chunks)
-
-    def _claim(self, snapshot_index: int) -> bool:
-        """Return whether a snapshot of this index would overwrite that of no other adapter."""
-        place = _place_of(self.repository)
-        if all(adapters.claim(self, place, snapshot_index) for adapters in self._nodes):
-            return True
-        # Repositories of a user's class may share a directory, and yet have their own files.
-        return type(self.repository) not in (FileRepository, FsspecRepository) and not self._has_stored(snapshot_index)
+        """Save the snapshot, and note its checksum, as another app within a wrapper may overwrite it."""
+        saved = _SummedChunks(chunks)
+        self.repository.save(snapshot_index, iter(saved))
+        self._checksums[snapshot_index] = saved.checksum
 
     def open_in_repository(self, snapshot_index: int) -> Iterator[bytes]:
-        """Return the chunks that save_in_repository() has got."""
-        if not self._nodes and self._may_lose(snapshot_index):
+        """Return the saved chunks. After the last, raises ConfigError if they hold the state of another app."""
+        chunks = self.repository.open(snapshot_index)
+        self._reads[snapshot_index] += 1
+        if not self._nodes and self._has_in_memory(snapshot_index):
             self._announce()
-        return (self._displaced if self._is_displaced(snapshot_index) else self.repository).open(snapshot_index)
+        others = self._other_checksums(snapshot_index)
+        return self._unless_overwritten(snapshot_index, chunks, others) if others else chunks
 
-    def _is_displaced(self, snapshot_index: int) -> bool:
-        if snapshot_index not in self._displaced.indexes():
+    def _other_checksums(self, snapshot_index: int) -> set[int | None]:
+        """Return the checksums of the snapshots of the node's other adapters that differ from this adapter's."""
+        own = self._saved_checksum(snapshot_index)
+        adapters = [adapter for node in self._nodes for adapter in node.all()] if own is not None else []
+        return {adapter._saved_checksum(snapshot_index) for adapter in adapters} - {own, None}
+
+    def _unless_overwritten(self, index: int, chunks: Iterator[bytes], others: set[int | None]) -> Iterator[bytes]:
+        found = _SummedChunks(chunks)
+        yield from found
+        if found.checksum in others and not self._restores_saved_state(index):
+            raise ConfigError(
+                f"another app within the wrapper has overwritten the snapshot of {type(self.app).__name__}:"
+                f" {SHARING_ADVICE}"
+            )
+
+    def _restores_saved_state(self, snapshot_index: int) -> bool:
+        """Return whether the stored bytes, which another app has written, give a new instance the saved state."""
+        try:
+            fresh, _ = _replay(self.app, b"".join(self.repository.open(snapshot_index)), ())
+            return crc32(fresh.snapshot()) == self._saved_checksum(snapshot_index)
+        except Exception:  # the app may raise anything for the bytes of another
             return False
-        try:
-            return b"".join(self.repository.open(snapshot_index)) != b"".join(self._displaced.open(snapshot_index))
-        except (StorageError, OSError):
-            return True
 
-    def _store_displaced(self, snapshot_index: int) -> None:
-        self.repository.save(snapshot_index, self._displaced.open(snapshot_index))
+    def _is_overwritten(self, snapshot_index: int) -> bool:
+        others = self._other_checksums(snapshot_index)
+        if not others or not self._has_stored(snapshot_index):
+            return False
+        found = _SummedChunks(self.repository.open(snapshot_index))
+        for _ in found:
+            pass
+        return found.checksum in others
 
-    def _may_lose(self, snapshot_index: int) -> bool:
-        return not self.repository.durable and not self._is_refilled and self._has_stored(snapshot_index)
+    def _saved_checksum(self, snapshot_index: int) -> int | None:
+        return self._checksums.get(snapshot_index)
 
-    @contextlib.contextmanager
-    def _without_memory_of(self, snapshot_index: int) -> Iterator[None]:
-        memory = self._displaced if snapshot_index in self._displaced.indexes() else self.repository
-        chunks = list(memory.open(snapshot_index))
-        memory.delete(snapshot_index)
-        try:
-            yield
-        finally:
-            memory.save(snapshot_index, chunks)
+    def _has_in_memory(self, snapshot_index: int) -> bool:
+        return not self.repository.durable and self._has_stored(snapshot_index)
+
+    def _count_reads(self, snapshot_index: int) -> int:
+        return self._reads[snapshot_index]
 
     def process_read(self, request: bytes) -> bytes:
         return self.app.process_read(request)
@@ -388,13 +410,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         return None if snapshot_index is None else b"".join(self.open_snapshot(snapshot_index))
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
-        self._announce_for_saving()
-        self.save_in_repository(snapshot_index, chunks)
-
-    def _announce_for_saving(self) -> None:
         self._announce_if_unowned()
-        if not self._nodes:  # no node is loading a state, so the wrapper has brought this snapshot by itself
-            self._is_refilled = True
+        self.save_in_repository(snapshot_index, chunks)
 
     def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
         make = self._copies.pop(snapshot_index, None)
@@ -405,10 +422,9 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def delete_snapshot(self, snapshot_index: int) -> None:
         self._copies.pop(snapshot_index, None)
         self._counts_at.pop(snapshot_index, None)
-        self._displaced.delete(snapshot_index)
+        self._checksums.pop(snapshot_index, None)
+        self._reads.pop(snapshot_index, None)
         self.repository.delete(snapshot_index)
-        for adapters in self._nodes:
-            adapters.release(_place_of(self.repository), snapshot_index)
 
     def list_snapshots(self) -> Sequence[int]:
         return self.repository.indexes()
@@ -459,13 +475,6 @@ def _is_default_repository(repository: SnapshotRepository, path: str) -> bool:
     """
     is_plain = type(repository) is FileRepository
     return is_plain and bool(path) and os.path.realpath(repository.local_directory) == os.path.realpath(path)
-
-
-def _place_of(repository: SnapshotRepository) -> Hashable:
-    """Return a value that is equal for repositories that are known to store their snapshots in the same place."""
-    if repository.local_directory:
-        return os.path.realpath(repository.local_directory)
-    return str(repository.url) if isinstance(repository, FsspecRepository) else id(repository)
 
 
 def _begin_snapshot(app: SimpleRaftApp) -> Callable[[], bytes | Iterable[bytes]]:

@@ -43,7 +43,7 @@ from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeFull, StorageForeign, Unreachable
 from geraft.names import is_loopback, split_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.snapshots.snapshot_measure import measure
+from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.storage import LOG_NAMES
 from geraft.threads.native import monotonic
 

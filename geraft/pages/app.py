@@ -555,7 +555,7 @@ class DatabasesApp(TimedAppAdapter):
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
         """Store a full snapshot. If possible, its pages go straight into new data files, which spares a copy."""
-        self._announce_for_saving()
+        self._announce_if_unowned()
         start, chunks = peek(chunks, len(MAGIC))
         if not (start.startswith(MAGIC) and self._may_refer()):
             self.kept_snapshots.save_full(snapshot_index, chunks)

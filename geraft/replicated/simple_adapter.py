@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from weakref import ref
 
 from geraft.errors import ConfigError
+
+SHARING_ADVICE = (
+    "give each app a directory of its own, with to_raft_app(app, FileRepository(directory)), and copy any existing"
+    " snapshot files into each"
+)
 
 
 class NodeUnknown(ConfigError):
@@ -30,6 +35,9 @@ class SimpleAdapter(ABC):
 
     _nodes: tuple[SimpleAdapters, ...] = ()
     """The adapters of the node that runs this adapter. There are several as long as that node is uncertain."""
+
+    _may_lose_snapshots = False
+    """Whether a node has recorded snapshots that may exist only in the memory of this adapter."""
 
     def _announce(self) -> None:
         """Add this adapter to those of the applier that is calling it, if any.
@@ -73,20 +81,20 @@ class SimpleAdapter(ABC):
         """Return whether the snapshot of this index is one of the SimpleRaftApp."""
 
     @abstractmethod
-    def _may_lose(self, snapshot_index: int) -> bool:
-        """Return whether the snapshot is in a repository that is not durable, and that the wrapper does not refill."""
+    def _has_in_memory(self, snapshot_index: int) -> bool:
+        """Return whether this adapter has a snapshot of this index that the end of the process would lose."""
 
     @abstractmethod
-    def _is_displaced(self, snapshot_index: int) -> bool:
-        """Return whether the repository has other bytes than this adapter has saved, because another was first."""
+    def _count_reads(self, snapshot_index: int) -> int:
+        """Return how often the snapshot of this index has been opened."""
 
     @abstractmethod
-    def _store_displaced(self, snapshot_index: int) -> None:
-        """Replace those other bytes by the bytes of this adapter."""
+    def _saved_checksum(self, snapshot_index: int) -> int | None:
+        """Return the CRC-32 of the bytes that this adapter has saved for this index; None if it has saved none."""
 
     @abstractmethod
-    def _without_memory_of(self, snapshot_index: int) -> AbstractContextManager[None]:
-        """Within the context, lack the displaced or not durable bytes of the snapshot, as after a restart."""
+    def _is_overwritten(self, snapshot_index: int) -> bool:
+        """Return whether the repository has the snapshot of another adapter instead of those bytes. Blocks."""
 
 
 class SimpleAdapters:
@@ -98,7 +106,6 @@ class SimpleAdapters:
     def __init__(self) -> None:
         self.adopted_count = 0
         self._references: set[ref[SimpleAdapter]] = set()
-        self._claims: dict[tuple[Hashable, int], ref[SimpleAdapter]] = {}
 
     def add(self, adapter: SimpleAdapter) -> None:
         self._references.add(ref(adapter, self._references.discard))
@@ -119,14 +126,6 @@ class SimpleAdapters:
         for cause in (error, error.__cause__, error.__context__):
             if isinstance(cause, NodeUnknown):
                 cause.adapter._belong_to((self,))
-
-    def claim(self, adapter: SimpleAdapter, place: Hashable, snapshot_index: int) -> bool:
-        """Return whether the adapter may save a snapshot in the place, which is so unless another has been first."""
-        return self._claims.setdefault((place, snapshot_index), ref(adapter))() in (adapter, None)
-
-    def release(self, place: Hashable, snapshot_index: int) -> None:
-        """Note that the place has no snapshot of this index any more."""
-        self._claims.pop((place, snapshot_index), None)
 
     @contextmanager
     def loading(self) -> Iterator[None]:

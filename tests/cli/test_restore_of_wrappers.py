@@ -146,7 +146,7 @@ def test_restore_warns_of_a_wrapper_that_may_lose_its_snapshot(tmp_path: Path) -
     command = [sys.executable, "-m", "geraft", *site.restore_command(InList), "--log", str(tmp_path / "old")]
     done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
-    assert "can't restart from a restored" in done.stderr
+    assert "relies on that wrapper to store them" in done.stderr
 
 
 def test_rule_44_restored_apps_do_not_overwrite_each_other(tmp_path: Path) -> None:

@@ -25,8 +25,8 @@ from geraft.replicated.simple_adapter import SimpleAdapters
 from geraft.runtime.applying.applier import AppliedStateRequest
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.log_io import ForgetSnapshot
+from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.runtime.snapshots.snapshot_manager import BATCH_BYTES, LoggedCommands, SnapshotManager
-from geraft.runtime.snapshots.snapshot_measure import measure
 from geraft.storage import MemoryStorage
 from geraft.threads.waiters import Waiter
 

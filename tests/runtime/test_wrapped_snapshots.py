@@ -1,4 +1,4 @@
-"""The snapshots of a wrapper replace the log only if they pass the trial of a restart."""
+"""The snapshots of a wrapper replace the log only if a restart would keep them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, PooledWrapper, Wrapper, in_another_thread
 from runtime_parts import QUICK, wait_until
 
-from geraft import FileRepository, MemoryRepository, RaftApp, RaftNode, SqliteStorage, to_raft_app
+from geraft import FileRepository, MakeSnapshot, MemoryRepository, RaftApp, RaftNode, SqliteStorage, to_raft_app
 from geraft.errors import SnapshotFailed
 from geraft.objects.app import ObjectApp
 from geraft.simple import SnapshotRepository
@@ -264,8 +264,29 @@ class Caching(Unplaced):
         yield self.read_whole(snapshot_index)
 
 
-class Declaring(Preloading):
+class Teeing(EncryptingAtRead):
+    """Stores a snapshot at its first read, and yet answers from the memory of its app."""
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        self.inner.save_snapshot(super().open_snapshot(snapshot_index), snapshot_index)
+        return self.inner.open_snapshot(snapshot_index)
+
+
+class Declaring(Teeing):
     durable_snapshots = True
+
+
+class AroundDeclaring(Wrapper):
+    def __init__(self, inner: RaftApp) -> None:
+        super().__init__(Declaring(inner))
+
+
+class Remote(FileRepository):
+    """Does not tell where it stores its snapshots."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.local_directory = ""
 
 
 class Prefixed(SnapshotRepository):
@@ -335,6 +356,11 @@ IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
 SHARING: dict[str, Callable[[Path], RaftApp]] = {
     "beside the log": lambda _: shards(PlacedShards, 1, 2, 3),
     "elsewhere": lambda path: Shards(*(to_raft_app(Orders(price), FileRepository(path)) for price in (1, 2))),
+    "behind a cache": lambda path: Caching(
+        Shards(*(to_raft_app(Orders(price), FileRepository(path)) for price in (1, 2)))
+    ),
+    "in an unknown place": lambda path: Shards(*(to_raft_app(Orders(price), Remote(path)) for price in (1, 2))),
+    "read only from the first": lambda _: shards(Mirrored, 1, 2),
     "encrypted": lambda path: Shards(*(to_raft_app(Orders(price), Reversing(path)) for price in (1, 2))),
 }
 
@@ -396,7 +422,9 @@ def test_rule_44_snapshot_of_an_empty_state_does_not_show_that_a_wrapper_stores(
             state = write_with_snapshots(node)
 
 
-@pytest.mark.parametrize("kind", [Encrypting, Refilling, EncryptingAtRead, RestoringDirectly, Declaring])
+@pytest.mark.parametrize(
+    "kind", [Encrypting, Preloading, Refilling, EncryptingAtRead, RestoringDirectly, Declaring, AroundDeclaring]
+)
 def test_wrapper_that_stores_by_itself_cuts_its_log_from_the_first_start(
     tmp_path: Path, kind: type[Wrapper], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -409,18 +437,7 @@ def test_wrapper_that_stores_by_itself_cuts_its_log_from_the_first_start(
             wait_until(lambda index=index: node.status().log_base_index > index)
     assert not files_with(state, tmp_path)
     assert "keeps its whole log" not in caplog.text
-    assert ("only in memory" in caplog.text) == (kind is not Declaring)
-
-
-def test_wrapper_that_loads_its_snapshots_before_the_start_cuts_its_log(tmp_path: Path) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(Preloading(to_raft_app(Orders())), config=CUTTING) as node:
-        state = write_with_snapshots(node)
-    with directory.node(Preloading(to_raft_app(Orders())), config=CUTTING) as node:
-        assert node.read(b"") == state
-        index = node.status().snapshot_index
-        write_and_cut(node)
-        wait_until(lambda: node.status().log_base_index > index)
+    assert ("only in memory" in caplog.text) == (kind not in (Declaring, AroundDeclaring))
 
 
 def test_wrapper_with_a_cache_gets_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -470,7 +487,7 @@ def test_rule_44_fetched_snapshot_that_apps_overwrite_is_not_installed(
         write_and_cut(first)
         state = write_and_cut(second)
         with member("n3", is_sharing=True) as third:
-            wait_until(lambda: "overwrite each other" in caplog.text)
+            wait_until(lambda: "has overwritten the snapshot" in caplog.text)
             assert third.status().snapshot_index == 0
         with member("n3") as third:
             wait_until(lambda: third.status().snapshot_index and third.read(b"", consistency="stale") == state)
@@ -507,15 +524,27 @@ def test_wrapper_that_forwards_the_place_gets_no_warning(tmp_path: Path, caplog:
     assert "only in memory" not in caplog.text
 
 
-@pytest.mark.parametrize(("kind", "price"), [(Mirrored, 1), (Shadowed, 2)])
-def test_rule_44_shared_directory_keeps_the_snapshot_that_the_wrapper_uses(
-    tmp_path: Path, kind: type[Shards], price: int
+def test_overwritten_snapshot_that_the_wrapper_does_not_use_gets_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(shards(kind, 1, 2), config=CUTTING) as node:
+    with Directory(tmp_path).node(shards(Shadowed, 1, 2), config=CUTTING) as node:
         write_and_cut(node)
-    with directory.node(shards(kind, 1, 2)) as node:
-        assert set(json.loads(node.read(b"").splitlines()[0]).values()) == {price}
+    assert caplog.text.count("overwrite each other's snapshots") == 1
+
+
+def test_rule_44_copies_that_are_stored_at_their_first_read_do_not_overwrite_each_other(tmp_path: Path) -> None:
+    class Asking(Orders):
+        def process_write(self, request: bytes, entry_index: int) -> Any:
+            return super().process_write(request, entry_index), MakeSnapshot.COPY
+
+    class AskingShards(PlacedShards):
+        def process_write(self, request: bytes, entry_index: int) -> Any:
+            return super().process_write(request, entry_index), MakeSnapshot.COPY
+
+    with Directory(tmp_path).node(AskingShards(to_raft_app(Asking(1)), to_raft_app(Asking(2)))) as node:
+        node.apply(b"")
+        wait_until(lambda: node.status().snapshot_error or node.status().snapshot_index)
+        assert "has overwritten the snapshot" in node.status().snapshot_error
 
 
 @pytest.mark.parametrize("kind", [Mirrored, Shadowed])

@@ -22,8 +22,8 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
+from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.runtime.snapshots.snapshot_fetch import FetchCancelled, FetchFailed, SnapshotFetch
-from geraft.runtime.snapshots.snapshot_measure import measure
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.native import start_native_thread
 from geraft.threads.waiters import Waiter, finish

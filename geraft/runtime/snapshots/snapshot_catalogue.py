@@ -16,12 +16,12 @@ from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageFailed, StorageForeign
 from geraft.runtime.extension import NodeExtension
-from geraft.runtime.snapshots.snapshot_measure import measure
 from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
 from geraft.storage.base import StoredState
 from geraft.storage.disk import REPLACEMENT_ADVICE, is_disk_full
 from geraft.threads.native import native_lock, start_native_thread
 from geraft.threads.queues import CooperativeLock
+from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
 
@@ -364,7 +364,7 @@ class SnapshotCatalogue:
                 error.add_note(f"The app can't load {advice}.")
                 raise
             chosen = snapshot
-            self.wrapped.check_memory(snapshot.index)  # an earlier node of this process may have left it in memory
+            self.wrapped.check_start()
             break
         if chosen is None:
             if state.base.index > 0:
@@ -411,6 +411,16 @@ def _compare(snapshot: Snapshot, size_bytes: int, checksum: int) -> None:
             f"snapshot {snapshot.index} has {size_bytes} bytes with checksum {checksum:08x}, but its record says"
             f" {snapshot.size_bytes} with {snapshot.checksum:08x}"
         )
+
+
+def measure(chunks: Iterator[bytes]) -> tuple[int, int]:
+    """Size in bytes and CRC-32 of all chunks together."""
+    size_bytes, checksum, yield_timer = 0, 0, YieldTimer()
+    for chunk in chunks:
+        yield_timer.yield_if_due()
+        size_bytes += len(chunk)
+        checksum = crc32(chunk, checksum)
+    return size_bytes, checksum
 
 
 def _run_in_new_thread(run: Callable[[], None]) -> None:

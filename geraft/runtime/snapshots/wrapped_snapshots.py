@@ -1,28 +1,26 @@
-"""WrappedSnapshots: tries whether a restart would keep a new snapshot of a wrapper around to_raft_app().
+"""WrappedSnapshots: checks that a restart would keep a new snapshot of a wrapper around to_raft_app().
 
-An app within a user's wrapper has a snapshot only in memory if keep_beside() has not reached it, or if another app has
-taken its place in a shared directory. The wrapper may have stored the snapshot by itself, so the node makes a trial: it
-takes the snapshot out of that memory, and asks the wrapper for it again (docs/hazards.md, rule 44).
+An app within a user's wrapper has its snapshots only in memory if keep_beside() has not reached it. Several apps
+overwrite each other's snapshots if they share a place. Neither matters if the wrapper does not use those snapshots, so
+the node reads the wrapper's snapshot a second time, and sees where it comes from (docs/hazards.md, rule 44).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 
 from geraft.app import RaftApp
+from geraft.common.app_base import apps_in
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError
-from geraft.replicated.simple_adapter import SimpleAdapter, SimpleAdapters, present_adapters
-from geraft.runtime.snapshots.snapshot_measure import measure
+from geraft.replicated.simple_adapter import SHARING_ADVICE, SimpleAdapter, SimpleAdapters, present_adapters
 from geraft.storage.base import RaftStorage
 
 log = Logger(__name__)
 
-ADVICE = (
-    "Give each app within it a directory of its own, with to_raft_app(app, FileRepository(directory)). For a single"
-    " app, it is enough to pass keep_beside() on. If the wrapper stores its snapshots durably by itself, set"
-    " durable_snapshots = True in its class instead"
+MEMORY_ADVICE = (
+    "If the wrapper stores its snapshots durably by itself, set durable_snapshots = True in its class. Otherwise pass"
+    " keep_beside() on to the app, or give each app a directory with to_raft_app(app, FileRepository(directory))"
 )
 
 
@@ -38,89 +36,65 @@ class WrappedSnapshots:
         self._app = app
         self._adapters = adapters
         # An adapter is no wrapper, so place_snapshots() has checked its repository.
-        self._is_watched = storage.durable and not isinstance(app, SimpleAdapter)
+        self._watches_memory = storage.durable and not isinstance(app, SimpleAdapter) and not _declares_durable(app)
         self.keeps_log = False
-        self._has_warned = False
+        self._warnings: set[str] = set()
+
+    def check_start(self) -> None:
+        """Keep the log if the node has started from a snapshot that an earlier node of this process left in memory."""
+        if self._watches_memory:
+            self._keep_log_for([adapter for adapter in self._adapters.all() if adapter._may_lose_snapshots])
 
     @contextmanager
     def checking(self, index: int) -> Iterator[None]:
-        """Call check() after the first read of a new snapshot, during which a wrapper may still store it."""
-        token = present_adapters.set(self._adapters) if self._is_watched else None
+        """Surround the first read of a snapshot that the app has made, and check it afterwards. Raises as `check`."""
+        # A wrapper that has read a snapshot for its own purposes has presumably stored it.
+        taken = [adapter for adapter in self._in_memory(index) if adapter._count_reads(index)]
+        token = present_adapters.set(self._adapters) if self._watches_memory else None
         try:
             yield  # an adapter that the wrapper has created in another thread announces itself now
         finally:
             if token is not None:
                 present_adapters.reset(token)
+        counts = {adapter: adapter._count_reads(index) for adapter in self._in_memory(index) if adapter not in taken}
+        if counts and not self.keeps_log:
+            self._read_again(index)  # during the first read, the wrapper may have stored the snapshot
+            self._keep_log_for([adapter for adapter, count in counts.items() if adapter._count_reads(index) > count])
         self.check(index)
 
     def check(self, index: int) -> None:
-        """Check a snapshot that is about to be recorded. Raises ConfigError if apps have lost parts of it."""
-        adapters = self._adapters.all() if self._is_watched else []
-        if displaced := [adapter for adapter in adapters if adapter._is_displaced(index)]:
-            self._check_shared_place(index, displaced)
-        self.check_memory(index)
-
-    def check_memory(self, index: int) -> None:
-        """Keep the log if the wrapper needs an app without a durable repository to provide the snapshot."""
-        if not self._is_watched or self.keeps_log:
-            return
-        unplaced = [adapter for adapter in self._adapters.all() if adapter._may_lose(index)]
-        if not unplaced or _declares_durable_snapshots(self._app):
-            return
-        if self._is_provided_without(unplaced, index, measure(self._app.open_snapshot(index))):
-            self._warn_of_cache()
-            return
-        self.keeps_log = True
-        log.warning(
-            "%s has its snapshots only in memory, so the node keeps its whole log, and can't restart from a restored or"
-            " fetched snapshot. %s",
-            type(self._app).__name__,
-            ADVICE,
-        )
-
-    def _check_shared_place(self, index: int, displaced: Sequence[SimpleAdapter]) -> None:
-        """Leave those bytes in the shared place with which the wrapper can provide its snapshot.
-
-        A wrapper may need only one of its apps, for example if it runs a second implementation for comparison.
-        """
-        expected = measure(self._app.open_snapshot(index))
-        if self._is_provided_without(displaced, index, expected):
-            self._warn_of_cache()
-            return
-        for adapter in displaced:
-            adapter._store_displaced(index)
-            if self._is_provided_without(displaced, index, expected):
-                return
-        raise ConfigError(
-            f"the apps within {type(self._app).__name__} overwrite each other's snapshots, so a restart would lose the"
-            " state: give each app a directory of its own, with to_raft_app(app, FileRepository(directory))"
-        )
-
-    def _is_provided_without(self, adapters: Sequence[SimpleAdapter], index: int, expected: tuple[int, int]) -> bool:
-        """Return whether the wrapper provides the snapshot while the adapters lack it in their memory.
-
-        expected: the size and the checksum of the snapshot.
-        """
-        with ExitStack() as stack:
-            for adapter in adapters:
-                stack.enter_context(adapter._without_memory_of(index))
-            with suppress(Exception):  # a user's wrapper may raise anything for a missing snapshot
-                return measure(self._app.open_snapshot(index)) == expected
-        return False
-
-    def _warn_of_cache(self) -> None:
-        """Warn once that the trial proves little, because a cache of the wrapper passes it too."""
-        if not self._has_warned and not _declares_durable_snapshots(self._app):
-            self._has_warned = True
-            log.warning(
+        """Check a snapshot that is about to be recorded. Raises ConfigError if it has overwritten parts."""
+        if any(adapter._is_overwritten(index) for adapter in self._adapters.all()):
+            self._read_again(index)  # an adapter raises if the wrapper reads its overwritten snapshot
+            self._warn_once("the apps within %s overwrite each other's snapshots: %s", SHARING_ADVICE)
+        if self._in_memory(index) and not self.keeps_log:
+            self._warn_once(
                 "an app within %s has its snapshots only in memory, so the node relies on that wrapper to store them."
                 " %s",
-                type(self._app).__name__,
-                ADVICE,
+                MEMORY_ADVICE,
             )
 
+    def _in_memory(self, index: int) -> list[SimpleAdapter]:
+        adapters = self._adapters.all() if self._watches_memory else []
+        return [adapter for adapter in adapters if adapter._has_in_memory(index)]
 
-def _declares_durable_snapshots(app: RaftApp) -> bool:
-    """Return whether the wrapper itself sets durable_snapshots to True, instead of inheriting or forwarding it."""
-    owners = (app, *(kind for kind in type(app).__mro__ if kind is not RaftApp))
-    return any(vars(owner).get("durable_snapshots") is True for owner in owners)
+    def _read_again(self, index: int) -> None:
+        for _ in self._app.open_snapshot(index):
+            pass
+
+    def _keep_log_for(self, adapters: Sequence[SimpleAdapter]) -> None:
+        for adapter in adapters:
+            adapter._may_lose_snapshots = True
+            self.keeps_log = True
+            self._warn_once("%s has its snapshots only in memory, so the node keeps its whole log. %s", MEMORY_ADVICE)
+
+    def _warn_once(self, message: str, advice: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning(message, type(self._app).__name__, advice)
+
+
+def _declares_durable(app: RaftApp) -> bool:
+    """Return whether the class of the wrapper, or of a wrapper within it, sets durable_snapshots to True by itself."""
+    kinds = (kind for one in apps_in(app) for kind in type(one).__mro__ if kind is not RaftApp)
+    return any(vars(kind).get("durable_snapshots") is True for kind in kinds)
