@@ -9,10 +9,10 @@ import contextlib
 import os
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
+from hashlib import sha256
 from typing import NamedTuple, NoReturn
-from zlib import crc32
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.app_base import AppBase
@@ -172,19 +172,6 @@ class _FoldCopy(NamedTuple):
     make: Callable[[], bytes | Iterable[bytes]]
 
 
-class _SummedChunks:
-    """Passes chunks on. checksum: the CRC-32 of those that have passed."""
-
-    def __init__(self, chunks: Iterable[bytes]) -> None:
-        self._chunks = chunks
-        self.checksum = 0
-
-    def __iter__(self) -> Iterator[bytes]:
-        for chunk in self._chunks:
-            self.checksum = crc32(chunk, self.checksum)
-            yield chunk
-
-
 class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def __init__(self, app: SimpleRaftApp, repository: SnapshotRepository | None) -> None:
         self.app = app
@@ -197,7 +184,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._fold_copies: dict[int, _FoldCopy] = {}  # by index, during a fold
         self._applied_count = self._refused_count = 0
         self._counts_at: dict[int | None, _Counts] = {None: self._counts()}  # by the index of a snapshot
-        self._checksums: dict[int, int] = {}  # of the saved snapshots, by index
+        self._hashes: dict[int, bytes] = {}  # of the snapshots that were saved within a wrapper, by index
         self._reads: Counter[int] = Counter()  # by the index of a snapshot
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
@@ -234,10 +221,16 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         return self._made
 
     def save_in_repository(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        """Save the snapshot, and note its checksum, as another app within a wrapper may overwrite it."""
-        saved = _SummedChunks(chunks)
-        self.repository.save(snapshot_index, iter(saved))
-        self._checksums[snapshot_index] = saved.checksum
+        """Save the snapshot. Within a wrapper, note its hash, because another app may overwrite it."""
+        if not any(node.are_wrapped for node in self._nodes):
+            self.repository.save(snapshot_index, chunks)
+        elif isinstance(chunks, Collection):  # the repository may read a list twice
+            self.repository.save(snapshot_index, chunks)
+            self._hashes[snapshot_index] = _hash_of(chunks)
+        else:
+            saved = sha256()
+            self.repository.save(snapshot_index, _passing(chunks, saved.update))
+            self._hashes[snapshot_index] = saved.digest()
 
     def open_in_repository(self, snapshot_index: int) -> Iterator[bytes]:
         """Return the saved chunks. After the last, raises ConfigError if they hold the state of another app."""
@@ -245,19 +238,19 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._reads[snapshot_index] += 1
         if not self._nodes and self._has_in_memory(snapshot_index):
             self._announce()
-        others = self._other_checksums(snapshot_index)
+        others = self._other_hashes(snapshot_index)
         return self._unless_overwritten(snapshot_index, chunks, others) if others else chunks
 
-    def _other_checksums(self, snapshot_index: int) -> set[int | None]:
-        """Return the checksums of the snapshots of the node's other adapters that differ from this adapter's."""
-        own = self._saved_checksum(snapshot_index)
+    def _other_hashes(self, snapshot_index: int) -> set[bytes | None]:
+        """Return the hashes of the snapshots of the node's other adapters that differ from this adapter's."""
+        own = self._saved_hash(snapshot_index)
         adapters = [adapter for node in self._nodes for adapter in node.all()] if own is not None else []
-        return {adapter._saved_checksum(snapshot_index) for adapter in adapters} - {own, None}
+        return {adapter._saved_hash(snapshot_index) for adapter in adapters} - {own, None}
 
-    def _unless_overwritten(self, index: int, chunks: Iterator[bytes], others: set[int | None]) -> Iterator[bytes]:
-        found = _SummedChunks(chunks)
-        yield from found
-        if found.checksum in others and not self._restores_saved_state(index):
+    def _unless_overwritten(self, index: int, chunks: Iterator[bytes], others: set[bytes | None]) -> Iterator[bytes]:
+        found = sha256()
+        yield from _passing(chunks, found.update)
+        if found.digest() in others and not self._restores_saved_state(index):
             raise ConfigError(
                 f"another app within the wrapper has overwritten the snapshot of {type(self.app).__name__}:"
                 f" {SHARING_ADVICE}"
@@ -267,21 +260,18 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         """Return whether the stored bytes, which another app has written, give a new instance the saved state."""
         try:
             fresh, _ = _replay(self.app, b"".join(self.repository.open(snapshot_index)), ())
-            return crc32(fresh.snapshot()) == self._saved_checksum(snapshot_index)
+            return _hash_of([fresh.snapshot()]) == self._saved_hash(snapshot_index)
         except Exception:  # the app may raise anything for the bytes of another
             return False
 
     def _is_overwritten(self, snapshot_index: int) -> bool:
-        others = self._other_checksums(snapshot_index)
+        others = self._other_hashes(snapshot_index)
         if not others or not self._has_stored(snapshot_index):
             return False
-        found = _SummedChunks(self.repository.open(snapshot_index))
-        for _ in found:
-            pass
-        return found.checksum in others
+        return _hash_of(self.repository.open(snapshot_index)) in others
 
-    def _saved_checksum(self, snapshot_index: int) -> int | None:
-        return self._checksums.get(snapshot_index)
+    def _saved_hash(self, snapshot_index: int) -> bytes | None:
+        return self._hashes.get(snapshot_index)
 
     def _has_in_memory(self, snapshot_index: int) -> bool:
         return not self.repository.durable and self._has_stored(snapshot_index)
@@ -422,7 +412,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def delete_snapshot(self, snapshot_index: int) -> None:
         self._copies.pop(snapshot_index, None)
         self._counts_at.pop(snapshot_index, None)
-        self._checksums.pop(snapshot_index, None)
+        self._hashes.pop(snapshot_index, None)
         self._reads.pop(snapshot_index, None)
         self.repository.delete(snapshot_index)
 
@@ -484,6 +474,20 @@ def _begin_snapshot(app: SimpleRaftApp) -> Callable[[], bytes | Iterable[bytes]]
     """
     most_derived = next(vars(kind) for kind in type(app).__mro__ if {"snapshot", "begin_snapshot"} & vars(kind).keys())
     return app.begin_snapshot() if "begin_snapshot" in most_derived else SimpleRaftApp.begin_snapshot(app)
+
+
+def _passing(chunks: Iterable[bytes], note: Callable[[bytes], None]) -> Iterator[bytes]:
+    for chunk in chunks:
+        note(chunk)
+        yield chunk
+
+
+def _hash_of(chunks: Iterable[bytes]) -> bytes:
+    """Return the SHA-256 of the chunks. A CRC would be equal for all snapshots that end with their own CRC."""
+    found = sha256()
+    for chunk in chunks:
+        found.update(chunk)
+    return found.digest()
 
 
 def _raise(error: BaseException) -> NoReturn:

@@ -329,7 +329,7 @@ def _fill(
     if not hasattr(app, "databases_directory") and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
         raise _missing_class(class_name_in(moment.chunks()))
     app.keep_beside(store.snapshots_path)
-    adapters = SimpleAdapters()
+    adapters = SimpleAdapters(app)
     wrapped = WrappedSnapshots(app, store, adapters)
     with adapters.loading(), contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))

@@ -89,8 +89,8 @@ class SimpleAdapter(ABC):
         """Return how often the snapshot of this index has been opened."""
 
     @abstractmethod
-    def _saved_checksum(self, snapshot_index: int) -> int | None:
-        """Return the CRC-32 of the bytes that this adapter has saved for this index; None if it has saved none."""
+    def _saved_hash(self, snapshot_index: int) -> bytes | None:
+        """Return the hash of the bytes that this adapter has saved within a wrapper; None if it has saved none."""
 
     @abstractmethod
     def _is_overwritten(self, snapshot_index: int) -> bool:
@@ -100,10 +100,12 @@ class SimpleAdapter(ABC):
 class SimpleAdapters:
     """The adapters that hold the state of one node. Any thread may add and list them.
 
+    app: the node's app, which is an adapter or may wrap some.
     adopted_count: the number of adapters whose node was uncertain, and has turned out to be this one.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, app: object = None) -> None:
+        self.are_wrapped = not isinstance(app, SimpleAdapter)
         self.adopted_count = 0
         self._references: set[ref[SimpleAdapter]] = set()
 

@@ -51,7 +51,10 @@ class SnapshotRepository(ABC):
 
     @abstractmethod
     def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        """Store the snapshot durably before returning. A failed call leaves no partial snapshot."""
+        """Store the snapshot durably before returning. A failed call leaves no partial snapshot.
+
+        chunks may be an iterator, so read it only once.
+        """
 
     @abstractmethod
     def open(self, snapshot_index: int) -> Iterator[bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache
@@ -309,6 +310,25 @@ class Prefixed(SnapshotRepository):
         return self.files.indexes()
 
 
+class Measuring(Unplaced, CopyingWrapper):
+    """Reads each new snapshot, but stores none."""
+
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], Any]:
+        store: Any = self.inner.copy_snapshot(snapshot_index)
+        return lambda: (store(), sum(map(len, self.inner.open_snapshot(snapshot_index))))
+
+
+class WithChecksum(Orders):
+    """All its snapshots have the same CRC-32."""
+
+    def snapshot(self) -> bytes:
+        state = super().snapshot()
+        return state + zlib.crc32(state).to_bytes(4, "little")
+
+    def restore(self, snapshot: bytes | None) -> None:
+        super().restore(snapshot and snapshot[:-4])
+
+
 class UnplacedPooled(Unplaced, PooledWrapper):
     pass
 
@@ -347,6 +367,7 @@ def files_with(text: bytes, directory: Path) -> list[Path]:
 IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "without keep_beside": unplaced,
     "with a repository in memory": lambda: Unplaced(to_raft_app(Orders(), MemoryRepository())),
+    "measured": lambda: Measuring(to_raft_app(Orders())),
     "in a list": lambda: shards(Shards, 1),
     "several in a list": lambda: shards(Shards, 1, 2),
     "created in another thread": OnDemandPooled,
@@ -360,6 +381,7 @@ SHARING: dict[str, Callable[[Path], RaftApp]] = {
         Shards(*(to_raft_app(Orders(price), FileRepository(path)) for price in (1, 2)))
     ),
     "in an unknown place": lambda path: Shards(*(to_raft_app(Orders(price), Remote(path)) for price in (1, 2))),
+    "with equal checksums": lambda _: PlacedShards(*(to_raft_app(WithChecksum(price)) for price in (1, 2))),
     "read only from the first": lambda _: shards(Mirrored, 1, 2),
     "encrypted": lambda path: Shards(*(to_raft_app(Orders(price), Reversing(path)) for price in (1, 2))),
 }
@@ -422,9 +444,7 @@ def test_rule_44_snapshot_of_an_empty_state_does_not_show_that_a_wrapper_stores(
             state = write_with_snapshots(node)
 
 
-@pytest.mark.parametrize(
-    "kind", [Encrypting, Preloading, Refilling, EncryptingAtRead, RestoringDirectly, Declaring, AroundDeclaring]
-)
+@pytest.mark.parametrize("kind", [Encrypting, EncryptingAtRead, RestoringDirectly, Declaring, AroundDeclaring])
 def test_wrapper_that_stores_by_itself_cuts_its_log_from_the_first_start(
     tmp_path: Path, kind: type[Wrapper], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -438,6 +458,46 @@ def test_wrapper_that_stores_by_itself_cuts_its_log_from_the_first_start(
     assert not files_with(state, tmp_path)
     assert "keeps its whole log" not in caplog.text
     assert ("only in memory" in caplog.text) == (kind not in (Declaring, AroundDeclaring))
+
+
+@pytest.mark.parametrize("kind", [Preloading, Refilling, Teeing])
+def test_wrapper_that_has_brought_a_snapshot_back_cuts_its_log(tmp_path: Path, kind: type[Wrapper]) -> None:
+    directory = Directory(tmp_path)
+    with directory.node(kind(to_raft_app(Orders())), config=CUTTING) as node:
+        state = write_with_snapshots(node)
+    with directory.node(kind(to_raft_app(Orders())), config=CUTTING) as node:
+        assert node.read(b"") == state
+        index = node.status().snapshot_index
+        state = write_and_cut(node)
+        wait_until(lambda: node.status().log_base_index > index)
+    assert not files_with(state, tmp_path)
+
+
+def test_rule_44_declaration_of_an_inner_wrapper_covers_only_its_own_apps(tmp_path: Path) -> None:
+    app: Any = Growing(Declaring(to_raft_app(Orders())), to_raft_app(Orders(2)))
+    app.declaring = app.apps[0]
+    app.copy_snapshot = lambda index: None
+    with Directory(tmp_path).node(app, config=CUTTING) as node:
+        write_with_snapshots(node)
+        assert node.status().log_base_index == 0
+
+
+@pytest.mark.parametrize("wrap", [lambda app: app, CopyingWrapper], ids=["alone", "wrapped"])
+def test_repository_may_read_a_list_of_chunks_twice(tmp_path: Path, wrap: Callable[[RaftApp], RaftApp]) -> None:
+    class InPieces(Orders):
+        def begin_snapshot(self) -> Callable[[], list[bytes]]:
+            pieces = [self.snapshot()]
+            return lambda: pieces
+
+    class Sizing(FileRepository):
+        def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
+            self.size_bytes = sum(map(len, chunks))
+            super().save(snapshot_index, chunks)
+
+    app = wrap(to_raft_app(InPieces(), Sizing(tmp_path / "sized")))
+    with Directory(tmp_path).node(app) as node:
+        node.apply(b"")
+        assert b"".join(app.open_snapshot(node.take_snapshot())) == node.read(b"")
 
 
 def test_wrapper_with_a_cache_gets_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -135,7 +135,7 @@ class Applier(WorkerThread):
         self.state_error = ""
         self.recent = RecentEntries()
         self.read_gate = ReadGate(app)
-        self.adapters = SimpleAdapters()
+        self.adapters = SimpleAdapters(app)
         self._progress = Progress()
         self._pauses = Pauses(self.recent)
         self.retrier = Retrier(

@@ -364,7 +364,7 @@ class SnapshotCatalogue:
                 error.add_note(f"The app can't load {advice}.")
                 raise
             chosen = snapshot
-            self.wrapped.check_start()
+            self.wrapped.note_start(snapshot.index)
             break
         if chosen is None:
             if state.base.index > 0:

@@ -40,23 +40,24 @@ class WrappedSnapshots:
         self.keeps_log = False
         self._warnings: set[str] = set()
 
-    def check_start(self) -> None:
-        """Keep the log if the node has started from a snapshot that an earlier node of this process left in memory."""
-        if self._watches_memory:
-            self._keep_log_for([adapter for adapter in self._adapters.all() if adapter._may_lose_snapshots])
+    def note_start(self, index: int) -> None:
+        """Note that the node has started from this snapshot, which is the trial of a wrapper that stores by itself."""
+        adapters = self._watched()
+        # An earlier node of this process may have left the snapshot in memory.
+        self._keep_log_for([adapter for adapter in adapters if adapter._may_lose_snapshots])
+        if adapters and not self.keeps_log and all(adapter._has_in_memory(index) for adapter in adapters):
+            self._watches_memory = False
 
     @contextmanager
     def checking(self, index: int) -> Iterator[None]:
         """Surround the first read of a snapshot that the app has made, and check it afterwards. Raises as `check`."""
-        # A wrapper that has read a snapshot for its own purposes has presumably stored it.
-        taken = [adapter for adapter in self._in_memory(index) if adapter._count_reads(index)]
         token = present_adapters.set(self._adapters) if self._watches_memory else None
         try:
             yield  # an adapter that the wrapper has created in another thread announces itself now
         finally:
             if token is not None:
                 present_adapters.reset(token)
-        counts = {adapter: adapter._count_reads(index) for adapter in self._in_memory(index) if adapter not in taken}
+        counts = {adapter: adapter._count_reads(index) for adapter in self._in_memory(index)}
         if counts and not self.keeps_log:
             self._read_again(index)  # during the first read, the wrapper may have stored the snapshot
             self._keep_log_for([adapter for adapter, count in counts.items() if adapter._count_reads(index) > count])
@@ -74,9 +75,15 @@ class WrappedSnapshots:
                 MEMORY_ADVICE,
             )
 
+    def _watched(self) -> list[SimpleAdapter]:
+        """Return the adapters for whose snapshots no wrapper has declared or shown that it stores them."""
+        if not self._watches_memory:
+            return []
+        declared = [held for app in apps_in(self._app) if _declares_durable(app) for held in apps_in(app)]
+        return [adapter for adapter in self._adapters.all() if not any(adapter is held for held in declared)]
+
     def _in_memory(self, index: int) -> list[SimpleAdapter]:
-        adapters = self._adapters.all() if self._watches_memory else []
-        return [adapter for adapter in adapters if adapter._has_in_memory(index)]
+        return [adapter for adapter in self._watched() if adapter._has_in_memory(index)]
 
     def _read_again(self, index: int) -> None:
         for _ in self._app.open_snapshot(index):
@@ -95,6 +102,6 @@ class WrappedSnapshots:
 
 
 def _declares_durable(app: RaftApp) -> bool:
-    """Return whether the class of the wrapper, or of a wrapper within it, sets durable_snapshots to True by itself."""
-    kinds = (kind for one in apps_in(app) for kind in type(one).__mro__ if kind is not RaftApp)
+    """Return whether the app's class sets durable_snapshots to True, instead of inheriting or forwarding it."""
+    kinds = (kind for kind in type(app).__mro__ if kind is not RaftApp)
     return any(vars(kind).get("durable_snapshots") is True for kind in kinds)
