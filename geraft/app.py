@@ -75,7 +75,7 @@ class RaftApp(AppBase, ABC):
     a snapshot covers, so it could not rebuild the state if a restart lost the snapshot.
 
     Set it to True in a wrapper that stores the snapshots of a result of to_raft_app() by itself. The node then does not
-    check whether they exist only in the memory of that result.
+    check whether that result could provide them after a restart.
     """
 
     reads_in_callers: bool = True

@@ -18,7 +18,7 @@ from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.app_base import AppBase
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
-from geraft.replicated.simple_adapter import SHARING_ADVICE, NodeUnknown, SimpleAdapter
+from geraft.replicated.simple_adapter import NodeUnknown, SimpleAdapter
 from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of
 from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
@@ -185,7 +185,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._applied_count = self._refused_count = 0
         self._counts_at: dict[int | None, _Counts] = {None: self._counts()}  # by the index of a snapshot
         self._hashes: dict[int, bytes] = {}  # of the snapshots that were saved within a wrapper, by index
-        self._reads: Counter[int] = Counter()  # by the index of a snapshot
+        self._memory_reads: Counter[int] = Counter()  # by the index of a snapshot
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
@@ -233,28 +233,14 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
             self._hashes[snapshot_index] = saved.digest()
 
     def open_in_repository(self, snapshot_index: int) -> Iterator[bytes]:
-        """Return the saved chunks. After the last, raises ConfigError if they hold the state of another app."""
+        """Return the saved chunks, and note if they come from memory."""
         chunks = self.repository.open(snapshot_index)
-        self._reads[snapshot_index] += 1
-        if not self._nodes and self._has_in_memory(snapshot_index):
-            self._announce()
-        others = self._other_hashes(snapshot_index)
-        return self._unless_overwritten(snapshot_index, chunks, others) if others else chunks
-
-    def _other_hashes(self, snapshot_index: int) -> set[bytes | None]:
-        """Return the hashes of the snapshots of the node's other adapters that differ from this adapter's."""
-        own = self._saved_hash(snapshot_index)
-        adapters = [adapter for node in self._nodes for adapter in node.all()] if own is not None else []
-        return {adapter._saved_hash(snapshot_index) for adapter in adapters} - {own, None}
-
-    def _unless_overwritten(self, index: int, chunks: Iterator[bytes], others: set[bytes | None]) -> Iterator[bytes]:
-        found = sha256()
-        yield from _passing(chunks, found.update)
-        if found.digest() in others and not self._restores_saved_state(index):
-            raise ConfigError(
-                f"another app within the wrapper has overwritten the snapshot of {type(self.app).__name__}:"
-                f" {SHARING_ADVICE}"
-            )
+        if not self.repository.durable:
+            self._memory_reads[snapshot_index] += 1
+            self._last_memory_read = snapshot_index
+            if not self._nodes:
+                self._announce()
+        return chunks
 
     def _restores_saved_state(self, snapshot_index: int) -> bool:
         """Return whether the stored bytes, which another app has written, give a new instance the saved state."""
@@ -265,10 +251,12 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
             return False
 
     def _is_overwritten(self, snapshot_index: int) -> bool:
-        others = self._other_hashes(snapshot_index)
-        if not others or not self._has_stored(snapshot_index):
+        own = self._saved_hash(snapshot_index)
+        others = {adapter._saved_hash(snapshot_index) for node in self._nodes for adapter in node.all()} - {own, None}
+        if own is None or not others or not self._has_stored(snapshot_index):
             return False
-        return _hash_of(self.repository.open(snapshot_index)) in others
+        is_replaced = _hash_of(self.repository.open(snapshot_index)) in others
+        return is_replaced and not self._restores_saved_state(snapshot_index)
 
     def _saved_hash(self, snapshot_index: int) -> bytes | None:
         return self._hashes.get(snapshot_index)
@@ -276,8 +264,8 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
     def _has_in_memory(self, snapshot_index: int) -> bool:
         return not self.repository.durable and self._has_stored(snapshot_index)
 
-    def _count_reads(self, snapshot_index: int) -> int:
-        return self._reads[snapshot_index]
+    def _count_memory_reads(self, snapshot_index: int) -> int:
+        return self._memory_reads[snapshot_index]
 
     def process_read(self, request: bytes) -> bytes:
         return self.app.process_read(request)
@@ -413,7 +401,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._copies.pop(snapshot_index, None)
         self._counts_at.pop(snapshot_index, None)
         self._hashes.pop(snapshot_index, None)
-        self._reads.pop(snapshot_index, None)
+        self._memory_reads.pop(snapshot_index, None)
         self.repository.delete(snapshot_index)
 
     def list_snapshots(self) -> Sequence[int]:

@@ -15,11 +15,6 @@ from weakref import ref
 
 from geraft.errors import ConfigError
 
-SHARING_ADVICE = (
-    "give each app a directory of its own, with to_raft_app(app, FileRepository(directory)), and copy any existing"
-    " snapshot files into each"
-)
-
 
 class NodeUnknown(ConfigError):
     """An adapter can't fold, because no node has known that it must copy this adapter's state.
@@ -35,6 +30,9 @@ class SimpleAdapter(ABC):
 
     _nodes: tuple[SimpleAdapters, ...] = ()
     """The adapters of the node that runs this adapter. There are several as long as that node is uncertain."""
+
+    _last_memory_read: int | None = None
+    """The index of the last snapshot that was opened in memory."""
 
     _may_lose_snapshots = False
     """Whether a node has recorded snapshots that may exist only in the memory of this adapter."""
@@ -85,8 +83,8 @@ class SimpleAdapter(ABC):
         """Return whether this adapter has a snapshot of this index that the end of the process would lose."""
 
     @abstractmethod
-    def _count_reads(self, snapshot_index: int) -> int:
-        """Return how often the snapshot of this index has been opened."""
+    def _count_memory_reads(self, snapshot_index: int) -> int:
+        """Return how often such a snapshot has been opened."""
 
     @abstractmethod
     def _saved_hash(self, snapshot_index: int) -> bytes | None:
@@ -94,7 +92,7 @@ class SimpleAdapter(ABC):
 
     @abstractmethod
     def _is_overwritten(self, snapshot_index: int) -> bool:
-        """Return whether the repository has the snapshot of another adapter instead of those bytes. Blocks."""
+        """Return whether the repository has another adapter's snapshot instead, which holds another state. Blocks."""
 
 
 class SimpleAdapters:

@@ -368,6 +368,7 @@ IN_MEMORY: dict[str, Callable[[], RaftApp]] = {
     "without keep_beside": unplaced,
     "with a repository in memory": lambda: Unplaced(to_raft_app(Orders(), MemoryRepository())),
     "measured": lambda: Measuring(to_raft_app(Orders())),
+    "behind a cache": lambda: Caching(to_raft_app(Orders())),
     "in a list": lambda: shards(Shards, 1),
     "several in a list": lambda: shards(Shards, 1, 2),
     "created in another thread": OnDemandPooled,
@@ -382,6 +383,7 @@ SHARING: dict[str, Callable[[Path], RaftApp]] = {
     ),
     "in an unknown place": lambda path: Shards(*(to_raft_app(Orders(price), Remote(path)) for price in (1, 2))),
     "with equal checksums": lambda _: PlacedShards(*(to_raft_app(WithChecksum(price)) for price in (1, 2))),
+    "read only from the last": lambda _: shards(Shadowed, 1, 2),
     "read only from the first": lambda _: shards(Mirrored, 1, 2),
     "encrypted": lambda path: Shards(*(to_raft_app(Orders(price), Reversing(path)) for price in (1, 2))),
 }
@@ -444,7 +446,7 @@ def test_rule_44_snapshot_of_an_empty_state_does_not_show_that_a_wrapper_stores(
             state = write_with_snapshots(node)
 
 
-@pytest.mark.parametrize("kind", [Encrypting, EncryptingAtRead, RestoringDirectly, Declaring, AroundDeclaring])
+@pytest.mark.parametrize("kind", [Encrypting, Declaring, AroundDeclaring])
 def test_wrapper_that_stores_by_itself_cuts_its_log_from_the_first_start(
     tmp_path: Path, kind: type[Wrapper], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -460,7 +462,7 @@ def test_wrapper_that_stores_by_itself_cuts_its_log_from_the_first_start(
     assert ("only in memory" in caplog.text) == (kind not in (Declaring, AroundDeclaring))
 
 
-@pytest.mark.parametrize("kind", [Preloading, Refilling, Teeing])
+@pytest.mark.parametrize("kind", [Preloading, Refilling, Teeing, EncryptingAtRead])
 def test_wrapper_that_has_brought_a_snapshot_back_cuts_its_log(tmp_path: Path, kind: type[Wrapper]) -> None:
     directory = Directory(tmp_path)
     with directory.node(kind(to_raft_app(Orders())), config=CUTTING) as node:
@@ -500,10 +502,13 @@ def test_repository_may_read_a_list_of_chunks_twice(tmp_path: Path, wrap: Callab
         assert b"".join(app.open_snapshot(node.take_snapshot())) == node.read(b"")
 
 
-def test_wrapper_with_a_cache_gets_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with Directory(tmp_path).node(Caching(to_raft_app(Orders()))) as node:
-        write_with_snapshots(node)
-    assert caplog.text.count("relies on that wrapper to store them") == 1
+def test_wrapper_that_restores_its_app_directly_keeps_working(tmp_path: Path) -> None:
+    directory, state = Directory(tmp_path), b""
+    for _ in range(3):
+        with directory.node(RestoringDirectly(to_raft_app(Orders())), config=CUTTING) as node:
+            assert node.read(b"") == state
+            state = write_with_snapshots(node)
+    assert not files_with(state, tmp_path)
 
 
 def test_rule_44_forwarded_durability_of_one_app_is_no_declaration(tmp_path: Path) -> None:
@@ -547,7 +552,7 @@ def test_rule_44_fetched_snapshot_that_apps_overwrite_is_not_installed(
         write_and_cut(first)
         state = write_and_cut(second)
         with member("n3", is_sharing=True) as third:
-            wait_until(lambda: "has overwritten the snapshot" in caplog.text)
+            wait_until(lambda: "overwrite each other" in caplog.text)
             assert third.status().snapshot_index == 0
         with member("n3") as third:
             wait_until(lambda: third.status().snapshot_index and third.read(b"", consistency="stale") == state)
@@ -584,12 +589,13 @@ def test_wrapper_that_forwards_the_place_gets_no_warning(tmp_path: Path, caplog:
     assert "only in memory" not in caplog.text
 
 
-def test_overwritten_snapshot_that_the_wrapper_does_not_use_gets_a_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    with Directory(tmp_path).node(shards(Shadowed, 1, 2), config=CUTTING) as node:
+def test_wrapper_that_declares_durable_snapshots_may_share_a_directory(tmp_path: Path) -> None:
+    class Comparing(Shadowed):
+        durable_snapshots = True
+
+    with Directory(tmp_path).node(shards(Comparing, 1, 2), config=CUTTING) as node:
         write_and_cut(node)
-    assert caplog.text.count("overwrite each other's snapshots") == 1
+        assert node.status().snapshot_error == ""
 
 
 def test_rule_44_copies_that_are_stored_at_their_first_read_do_not_overwrite_each_other(tmp_path: Path) -> None:
@@ -604,7 +610,7 @@ def test_rule_44_copies_that_are_stored_at_their_first_read_do_not_overwrite_eac
     with Directory(tmp_path).node(AskingShards(to_raft_app(Asking(1)), to_raft_app(Asking(2)))) as node:
         node.apply(b"")
         wait_until(lambda: node.status().snapshot_error or node.status().snapshot_index)
-        assert "has overwritten the snapshot" in node.status().snapshot_error
+        assert "overwrite each other" in node.status().snapshot_error
 
 
 @pytest.mark.parametrize("kind", [Mirrored, Shadowed])

@@ -1,8 +1,8 @@
 """WrappedSnapshots: checks that a restart would keep a new snapshot of a wrapper around to_raft_app().
 
 An app within a user's wrapper has its snapshots only in memory if keep_beside() has not reached it. Several apps
-overwrite each other's snapshots if they share a place. Neither matters if the wrapper does not use those snapshots, so
-the node reads the wrapper's snapshot a second time, and sees where it comes from (docs/hazards.md, rule 44).
+overwrite each other's snapshots if they share a place. In both cases the node keeps its log, unless the wrapper stores
+the snapshots by itself (docs/hazards.md, rule 44).
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from contextlib import contextmanager
 from geraft.app import RaftApp
 from geraft.common.app_base import apps_in
 from geraft.common.logs import Logger
-from geraft.replicated.simple_adapter import SHARING_ADVICE, SimpleAdapter, SimpleAdapters, present_adapters
+from geraft.errors import ConfigError
+from geraft.replicated.simple_adapter import SimpleAdapter, SimpleAdapters, present_adapters
 from geraft.storage.base import RaftStorage
 
 log = Logger(__name__)
@@ -36,7 +37,7 @@ class WrappedSnapshots:
         self._app = app
         self._adapters = adapters
         # An adapter is no wrapper, so place_snapshots() has checked its repository.
-        self._watches_memory = storage.durable and not isinstance(app, SimpleAdapter) and not _declares_durable(app)
+        self._watches_memory = storage.durable and adapters.are_wrapped
         self.keeps_log = False
         self._warnings: set[str] = set()
 
@@ -45,60 +46,55 @@ class WrappedSnapshots:
         adapters = self._watched()
         # An earlier node of this process may have left the snapshot in memory.
         self._keep_log_for([adapter for adapter in adapters if adapter._may_lose_snapshots])
-        if adapters and not self.keeps_log and all(adapter._has_in_memory(index) for adapter in adapters):
+        if adapters and not self.keeps_log and all(adapter._last_memory_read == index for adapter in adapters):
             self._watches_memory = False
 
     @contextmanager
     def checking(self, index: int) -> Iterator[None]:
         """Surround the first read of a snapshot that the app has made, and check it afterwards. Raises as `check`."""
+        counts = {adapter: adapter._count_memory_reads(index) for adapter in self._watched()}
         token = present_adapters.set(self._adapters) if self._watches_memory else None
         try:
             yield  # an adapter that the wrapper has created in another thread announces itself now
-        finally:
+        finally:  # also after an error, because a cache of the wrapper may answer the next attempt
             if token is not None:
                 present_adapters.reset(token)
-        counts = {adapter: adapter._count_reads(index) for adapter in self._in_memory(index)}
-        if counts and not self.keeps_log:
-            self._read_again(index)  # during the first read, the wrapper may have stored the snapshot
-            self._keep_log_for([adapter for adapter, count in counts.items() if adapter._count_reads(index) > count])
+            self._keep_log_for([one for one in self._watched() if one._count_memory_reads(index) > counts.get(one, 0)])
         self.check(index)
 
     def check(self, index: int) -> None:
-        """Check a snapshot that is about to be recorded. Raises ConfigError if it has overwritten parts."""
-        if any(adapter._is_overwritten(index) for adapter in self._adapters.all()):
-            self._read_again(index)  # an adapter raises if the wrapper reads its overwritten snapshot
-            self._warn_once("the apps within %s overwrite each other's snapshots: %s", SHARING_ADVICE)
-        if self._in_memory(index) and not self.keeps_log:
+        """Check a snapshot that is about to be recorded. Raises ConfigError if a part of it is overwritten."""
+        if any(adapter._is_overwritten(index) for adapter in self._undeclared()):
+            raise ConfigError(
+                f"the apps within {type(self._app).__name__} overwrite each other's snapshots: give each app a"
+                " directory of its own, with to_raft_app(app, FileRepository(directory)), and copy any existing"
+                " snapshot files into each"
+            )
+        if not self.keeps_log and any(adapter._has_in_memory(index) for adapter in self._watched()):
             self._warn_once(
-                "an app within %s has its snapshots only in memory, so the node relies on that wrapper to store them."
-                " %s",
-                MEMORY_ADVICE,
+                "an app within %s has its snapshots only in memory, so the node relies on that wrapper to store them"
             )
 
-    def _watched(self) -> list[SimpleAdapter]:
-        """Return the adapters for whose snapshots no wrapper has declared or shown that it stores them."""
-        if not self._watches_memory:
+    def _undeclared(self) -> list[SimpleAdapter]:
+        """Return the adapters for whose snapshots no wrapper declares that it stores them."""
+        if _declares_durable(self._app):
             return []
         declared = [held for app in apps_in(self._app) if _declares_durable(app) for held in apps_in(app)]
         return [adapter for adapter in self._adapters.all() if not any(adapter is held for held in declared)]
 
-    def _in_memory(self, index: int) -> list[SimpleAdapter]:
-        return [adapter for adapter in self._watched() if adapter._has_in_memory(index)]
-
-    def _read_again(self, index: int) -> None:
-        for _ in self._app.open_snapshot(index):
-            pass
+    def _watched(self) -> list[SimpleAdapter]:
+        return self._undeclared() if self._watches_memory else []
 
     def _keep_log_for(self, adapters: Sequence[SimpleAdapter]) -> None:
         for adapter in adapters:
             adapter._may_lose_snapshots = True
             self.keeps_log = True
-            self._warn_once("%s has its snapshots only in memory, so the node keeps its whole log. %s", MEMORY_ADVICE)
+            self._warn_once("%s has its snapshots only in memory, so the node keeps its whole log")
 
-    def _warn_once(self, message: str, advice: str) -> None:
+    def _warn_once(self, message: str) -> None:
         if message not in self._warnings:
             self._warnings.add(message)
-            log.warning(message, type(self._app).__name__, advice)
+            log.warning(f"{message}. %s", type(self._app).__name__, MEMORY_ADVICE)
 
 
 def _declares_durable(app: RaftApp) -> bool:
