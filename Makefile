@@ -24,8 +24,8 @@ FIRST_TIER := not (slow or extended or long)
 
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
-	test-django6 chromium environments prove fuzz lint types fix proto bench bench-peers bench-models bench-grown \
-	bench-pages reference docs release clean
+	test-django6 chromium test-programs environments prove fuzz lint types fix proto bench bench-peers bench-models \
+	bench-grown bench-pages reference docs release clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -49,10 +49,15 @@ tests test-fast test-guards test-rest: $(VENV)/dev
 tests test-fast: PROCESSES = $(if $(MARKS),5,3)
 test-guards: MARKS = slow and not (extended or long)
 test-rest: MARKS = (slow or extended) and not long
+test-guards test-rest: test-programs
 test-rest: chromium
 
-chromium:
+# After test-programs, also with --jobs: only one apt-get can run at a time.
+chromium: test-programs
 	tools/install-chromium
+
+test-programs:
+	tools/install-test-programs
 
 # One target after the other, also with --jobs: each of them keeps two cores busy.
 test-all: ## Before a release: all three tiers of tests, all Pythons and the lowest versions: 30 minutes or more

@@ -2,6 +2,24 @@
 groups:
   - name: geraft
     rules:
+      - alert: GeraftClusterDown
+        # The first part finds the clusters that have had a leader within a day, at a target that Prometheus has still
+        # scraped within an hour. The second part leaves a cluster out if one of its targets belongs to a cluster that
+        # runs. That is the cluster itself, or its successor: a restore or a recovery changes the label cluster.
+        expr: |
+          max by (cluster) (
+            max_over_time(geraft_leader_known[1d]) == 1 and on (job, instance) max_over_time(up[1h])
+          )
+          unless on (cluster) (
+            max_over_time(geraft_leader_known[1d]) and on (job, instance) (
+              max_over_time(geraft_leader_known{cluster!=""}[1d]) and on (cluster) geraft_leader_known
+            )
+          )
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of cluster {{ $labels.cluster }} answers"
+          description: "All nodes are down, or Prometheus can't reach them. geraft status says which. The alert ends after a day, even if the outage continues."
       - alert: GeraftNoLeader
         expr: max by (cluster) (geraft_leader_known) == 0
         for: 30s
@@ -36,6 +54,24 @@ groups:
         annotations:
           summary: "{{ $labels.node }} does not reach {{ $labels.peer }}"
           description: "Start it again, or remove it from the cluster if it is gone for good."
+      - alert: GeraftVoteMissing
+        # The rule of geraft status --check: a node reports that it lacks its vote, or a listed machine is a learner
+        # although three or more are listed and the leader has fewer than two other voters.
+        expr: |
+          max by (cluster, member) (
+            label_replace(geraft_vote_missing == 1, "member", "$1", "node", "(.*)")
+            or (
+              label_replace(geraft_peer_voter == 0, "member", "$1", "peer", "(.*)")
+              and on (cluster, member) geraft_member_listed
+              and on (cluster) count by (cluster) (max by (cluster, member) (geraft_member_listed)) >= 3
+              and on (cluster, node) sum by (cluster, node) (geraft_peer_voter) < 2
+            )
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.member }} should be a voter of cluster {{ $labels.cluster }}, but has no vote"
+          description: "The cluster tolerates fewer failures than planned. geraft status --check says what to do."
       - alert: GeraftFeedLags
         expr: geraft_feed_lag_entries > 1000000
         for: 10m

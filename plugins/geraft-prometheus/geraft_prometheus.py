@@ -38,6 +38,8 @@ GAUGES = {
     "geraft_snapshot_index": ("Last entry of the newest snapshot.", []),
     "geraft_snapshot_size_bytes": ("Size of the newest snapshot.", []),
     "geraft_leader_known": ("Whether the node knows a leader.", []),
+    "geraft_vote_missing": ("Whether the node can't vote although it should be a voter.", []),
+    "geraft_member_listed": ("1 for each id in the member list with which this member was started.", ["member"]),
     "geraft_app_failing": ("Whether process_write keeps raising or hangs.", []),
     "geraft_snapshots_failing": ("Whether the last snapshot could not be made or read.", []),
     "geraft_disk_free_bytes": ("Free space on the node's disk.", []),
@@ -54,6 +56,7 @@ GAUGES = {
         "Entries that the peer's app is not known to have, as seen by the leader.",
         ["peer"],
     ),
+    "geraft_peer_voter": ("Whether the peer is a voter, as seen by the leader.", ["peer"]),
     "geraft_peer_connected": ("Whether the leader's stream to the peer is up.", ["peer"]),
     "geraft_peer_read_lease_held": ("Whether the leader's commits wait for the peer's read lease.", ["peer"]),
     "geraft_peer_read_lease_refused_seconds": (
@@ -281,6 +284,7 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
             "geraft_snapshot_index": status.snapshot_index,
             "geraft_snapshot_size_bytes": status.snapshot_size_bytes,
             "geraft_leader_known": bool(status.leader_id),
+            "geraft_vote_missing": bool(status.vote_error) and status.membership != "removed",
             "geraft_app_failing": bool(status.apply_error),
             "geraft_snapshots_failing": bool(status.snapshot_error),
             "geraft_disk_free_bytes": status.disk_free_bytes,
@@ -293,6 +297,9 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
             "geraft_signal_receivers_slow": sum(receiver.busy_seconds > 0 for receiver in status.receivers),
         }.items():
             gauges[name].add_metric(labels, float(value))
+        if status.membership in ("voter", "learner"):
+            for id in status.listed_ids:
+                gauges["geraft_member_listed"].add_metric([*labels, id], 1)
         waiting = {"write": status.writes_waiting, "read": status.reads_waiting, "leader": status.calls_parked}
         for kind, count in waiting.items():
             gauges["geraft_calls_waiting"].add_metric([*labels, kind], count)
@@ -315,6 +322,7 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
                     gauges["geraft_peer_lag_entries"].add_metric(of_peer, lag)
                 unapplied = max(status.commit_index - peer.applied_index, 0)
                 gauges["geraft_peer_unapplied_entries"].add_metric(of_peer, unapplied)
+                gauges["geraft_peer_voter"].add_metric(of_peer, float(peer.voter))
                 gauges["geraft_peer_connected"].add_metric(of_peer, float(peer.connected))
                 gauges["geraft_peer_read_lease_held"].add_metric(of_peer, float(peer.has_read_lease))
                 gauges["geraft_peer_read_lease_refused_seconds"].add_metric(of_peer, peer.read_lease_refused_seconds)

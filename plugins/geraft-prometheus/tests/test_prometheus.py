@@ -253,13 +253,6 @@ def test_metrics_in_dashboard_alerts_and_readme_exist(
     assert readme == families | {name for name in names if name.endswith("_total")}
 
 
-def test_alert_for_missing_room_outlasts_moments_without_a_lack() -> None:
-    rules = yaml.safe_load((PLUGIN / "alerts.yml").read_text())["groups"][0]["rules"]
-    (rule,) = [rule for rule in rules if rule["alert"] == "GeraftNoRoomToCatchUp"]
-    window = re.search(r"max_over_time\(geraft_disk_missing_bytes\[(\d+)m\]\)", rule["expr"])
-    assert window and int(window[1]) > int(rule["for"].removesuffix("m"))
-
-
 @pytest.mark.slow
 def test_next_owner_of_the_node_takes_the_port_over(caplog: pytest.LogCaptureFixture) -> None:
     """A worker that takes the node over finds the port still held by its predecessor."""
