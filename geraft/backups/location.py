@@ -130,6 +130,12 @@ class BackupDirectory:
         """Return the first index of each run of a history, ascending."""
         return sorted(int(name) for name in self._files.list(f"log/{history}") if re.fullmatch("[0-9]+", name))
 
+    def runs_after(self, history: str, index: int) -> list[int]:
+        """Return the last run that may hold the entry after the index, and all later runs."""
+        runs = self.runs(history)
+        start = max((run for run in runs if run <= index + 1), default=0)
+        return [run for run in runs if run >= start]
+
     def segments(self, history: str, run: int) -> list[Segment]:
         directory = f"log/{history}/{run}"
         sizes = self._files.list(directory)

@@ -11,6 +11,7 @@ access, certs   rules for clients, certificates and tokens
 backup, restore, backup_files   backups of a running cluster, and new clusters from them
 history, earlier_database       the state of an earlier moment, for restore and db export --at
 saved_log       fetches the segments of a continuous backup for them
+log_comparison  compares these segments with the log of a node, for restore --log
 two_histories   names the states that can be restored if these files contradict each other
 restore_directory               moves a restored node into its data directory
 progress        progress bars on a terminal

@@ -21,7 +21,8 @@ from geraft.admin.command import Failed
 from geraft.backups.joints import Stamp
 from geraft.backups.location import NAME, BackupDirectory, history_of
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, read_app_state, read_verified_head
-from geraft.cli.log import read_batches
+from geraft.cli.log import read_batches, read_groups
+from geraft.cli.log_comparison import LogComparison
 from geraft.cli.log_stores import find_store, open_log_store
 from geraft.cli.progress import progress_bar
 from geraft.cli.saved_log import SavedLog, WrongJoint
@@ -113,8 +114,9 @@ def moment_in_backup(
 ) -> Iterator[Moment]:
     """Yield the last moment up to `at` that a backup reaches. Raises Failed and StorageError.
 
-    source: as for fetched_backup. The segments beside a backup are used too, unless its own URL is given without `at`.
-    log_place: the directory of a stopped node, whose log is used in place of segments.
+    source: as for fetched_backup. The segments beside a backup are used too, unless its own URL is given without `at`
+    and log_place.
+    log_place: the directory of a stopped node. Its log must agree with the segments, and the longer of both is used.
     """
     with ExitStack() as stack:
         above, _, name = source.rpartition("/")
@@ -140,18 +142,36 @@ def moment_in_backup(
         if log_place is not None:
             if not head.sessions:
                 raise Failed("the backup is from an earlier geraft and lacks data that --log needs: leave --log out")
-            moment = _continued_by_node(moment, log_place, *stack.enter_context(open_log_store(log_place)), at)
-        elif (at or not is_named) and ("://" in url or Path(url, "log").is_dir()):
-            place = BackupDirectory(url)
-            if (history := history_of(head)) in place.histories():
-                store = stack.enter_context(_temporary_log(head.cluster_id, begin))
-                key = str(key_file or "")
+            log, state = stack.enter_context(open_log_store(log_place))
+            moment = _continued_by_node(moment, log_place, log, state, at)
+        history = history_of(head)
+        key = str(key_file or "")
+        place = _find_segments(url, history) if at or log_place or not is_named else None
+        if place is not None and log_place is not None:
+            comparison = LogComparison(log, state, place, history, key, begin.index)
+            if _needs_segments(moment, state, comparison, log_place):
+                store = stack.enter_context(_copy_of_log(moment))
                 try:
-                    last_index = SavedLog(place, history, key, Stamp.of_backup(head), at).copy_to(store)
+                    last_index = SavedLog(place, history, key, _last_stamp(moment), at).copy_to(store)
                 except WrongJoint as joint:
-                    raise Failed(describe_choices(place, history, key, fetched.name, joint.reached, at)) from None
+                    raise _contradiction(log_place, joint.reached.entry.index) from None
                 moment = _followed(moment, store, last_index, at)
+        elif place is not None:
+            store = stack.enter_context(_temporary_log(head.cluster_id, begin))
+            try:
+                last_index = SavedLog(place, history, key, Stamp.of_backup(head), at).copy_to(store)
+            except WrongJoint as joint:
+                raise Failed(describe_choices(place, history, key, fetched.name, joint.reached, at)) from None
+            moment = _followed(moment, store, last_index, at)
         yield moment
+
+
+def _find_segments(url: str, history: str) -> BackupDirectory | None:
+    """Return the directory at the URL if it has segments of the history."""
+    if "://" not in url and not Path(url, "log").is_dir():
+        return None
+    place = BackupDirectory(url)
+    return place if history in place.histories() else None
 
 
 def _only_time(applied: pb.AppliedTime) -> bytes:
@@ -201,6 +221,46 @@ def _continued_by_node(
             f" restore the backup alone. For the state of that node, run `geraft recover` on a copy of {place}"
         )
     return _followed(moment, log, state.last_entry.index, at)
+
+
+def _needs_segments(moment: Moment, state: StoredState, comparison: LogComparison, place: Path) -> bool:
+    """Return whether the segments may lead further than the moment in a node's log.
+
+    Raises Failed if that moment contradicts the segments. A contradiction after the moment does no harm.
+    """
+    with progress_bar("comparing the log with the segments"):
+        if not moment.is_end and comparison.find_difference(state.last_entry.index) is None:
+            return False
+        if (index := comparison.find_difference(moment.last_entry.index)) is not None:
+            raise _contradiction(place, index)
+        return comparison.has_segments_after(moment.last_entry.index)
+
+
+def _contradiction(place: Path, index: int) -> Failed:
+    return Failed(
+        f"{place} and the segments of the backup differ in entry {index}, so that log lacks writes which the cluster"
+        " has acknowledged: leave out --log to restore the backup alone, or use the log of another node. For the state"
+        f" of that node, run `geraft recover` on a copy of {place}"
+    )
+
+
+def _last_stamp(moment: Moment) -> Stamp:
+    assert moment.begin is not None and moment.log is not None
+    index = moment.last_entry.index
+    if index == moment.begin.index:
+        return Stamp.of_snapshot(moment.begin)
+    return Stamp.of_batch(next(read_batches(moment.log, index, index)))
+
+
+@contextmanager
+def _copy_of_log(moment: Moment) -> Iterator[RaftStorage]:
+    """Yield a temporary log that ends at the moment."""
+    assert moment.begin is not None and moment.log is not None
+    with _temporary_log(moment.cluster_id, moment.begin) as store:
+        with progress_bar("copying the log"):
+            for batches in read_groups(moment.log, moment.begin.index + 1, moment.last_entry.index):
+                store.write(None, batches)
+        yield store
 
 
 @contextmanager

@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -93,13 +94,17 @@ def dump(place: Path, first: int, last: int | None, as_json: bool, tables: Path 
 
 def read_batches(storage: RaftStorage, first_index: int, last_index: int) -> Iterator[EntryBatch]:
     """Yield the entries from first_index to last_index, in batches cut to this range."""
+    return chain.from_iterable(read_groups(storage, first_index, last_index))
+
+
+def read_groups(storage: RaftStorage, first_index: int, last_index: int) -> Iterator[list[EntryBatch]]:
+    """Yield the batches of read_batches in lists of about READ_BYTES."""
     index = first_index
     while index <= last_index:
         batches = storage.read(index, last_index, READ_BYTES)
         if not batches:
             raise Failed(f"the store does not hold entry {index}")
-        for batch in batches:
-            yield batch.slice(max(batch.first_index, first_index), min(batch.last_index, last_index))
+        yield [batch.slice(max(batch.first_index, first_index), min(batch.last_index, last_index)) for batch in batches]
         index = batches[-1].last_index + 1
 
 

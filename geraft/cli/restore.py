@@ -104,7 +104,7 @@ ANSWER_SECONDS = 3.0
     "log_place",
     type=click.Path(exists=True, path_type=Path),
     default=None,
-    help="Data directory of a stopped node. Its log entries after the backup are applied, up to --at.",
+    help="Data directory of a stopped node. Log entries that the backup lacks are applied, up to --at.",
 )
 @key_option
 @click.option(
@@ -142,8 +142,10 @@ def restore(
     restored refuses to start.
 
     --at is compared with the log's time, which `geraft log dump --json` shows as `at`. Backups with a time in the
-    future count as the oldest. If the log of --log begins after the backup, the snapshots of that node are used. With
-    --key-file, unencrypted files are rejected, as anybody could have written them.
+    future count as the oldest. With --key-file, unencrypted files are rejected, as anybody could have written them.
+
+    For --log, choose the node whose last entry has the highest term, and among those the highest index. A log that
+    contradicts a continuous backup is refused. If the log begins after the backup, the snapshots of that node are used.
 
     \b
     Example: the first of three nodes

@@ -54,9 +54,7 @@ class SavedLog:
         self._hole = ""
         """Why no further entry can be fetched."""
         self._has_read_failed = False
-        runs = place.runs(history)
-        start = max((run for run in runs if run <= self._index + 1), default=0)
-        self._runs = [run for run in runs if run >= start]
+        self._runs = place.runs_after(history, self._index)
         with progress_bar("listing segments"):
             self._due_index = self._find_due_index()
 

@@ -6,7 +6,8 @@ import re
 import shlex
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
@@ -16,7 +17,7 @@ from followed_site import Site, run
 
 import geraft
 from geraft.admin.command import Failed
-from geraft.backups.claim import history_in
+from geraft.backups.claim import head_in, history_in
 from geraft.backups.joints import Stamp
 from geraft.backups.location import BackupDirectory
 from geraft.backups.saver import Saver
@@ -26,7 +27,8 @@ from geraft.cli.log import open_log_store, read_batches
 from geraft.cli.recover import ACCEPT
 from geraft.core.entries import EntryBatch, EntryId, EntryTime
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.encoding import encode_batch
+from geraft.replicated.encoding import decode_snapshot, encode_batch
+from geraft.storage import SqliteStorage
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -194,6 +196,80 @@ def test_rule_30_log_of_another_history_is_not_applied(tmp_path: Path, fork: For
         reach(str(file), log=fork.abandoned.directory)
 
 
+def cut_log(history: History, target: Path, last_index: int, base_index: int = 0) -> Path:
+    """Return a copy of the node whose log ends at last_index, and begins after base_index."""
+    with open_log_store(copy_node(history.directory, target)) as (_, state):
+        assert state.identity is not None
+    (target / "log.db").unlink()
+    with closing(SqliteStorage(target / "log.db")) as log:
+        log.open()
+        log.initialise(state.identity, [])
+        if head := head_in(history.fulls.get(base_index, [])):
+            log.reset(replace(decode_snapshot(head.snapshot), sessions=head.sessions))
+        log.write(state.ballot, [history.entries[index] for index in range(base_index + 1, last_index + 1)])
+    return target
+
+
+@pytest.mark.parametrize("layout", ["within a segment", "between runs"])
+def test_rule_30_log_that_contradicts_the_segments_is_refused(
+    bucket: Bucket, fork: Fork, layout: str, tmp_path: Path
+) -> None:
+    for indexes in LAYOUTS[layout]:
+        bucket.add_run(fork.abandoned, *indexes)
+    named = f"{bucket.place.url}/{bucket.place.names(datetime.now(UTC))[0]}"
+    for last, base in (JOINT - 1, 0), (JOINT, 0), (JOINT + 1, 0), (END, 0), (JOINT, JOINT), (END, JOINT), (END, END):
+        other = cut_log(fork.present, tmp_path / f"other {base} to {last}", last, base)
+        same = cut_log(fork.abandoned, tmp_path / f"same {base} to {last}", last, base)
+        for source in bucket.place.url, named:
+            with pytest.raises(Failed, match="the segments of the backup differ"):
+                reach(source, log=other)
+            assert reach(source, log=same) == moment_of(fork.abandoned, END)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_rule_30_only_a_log_of_their_history_continues_the_segments(
+    bucket: Bucket, fork: Fork, is_damaged: bool
+) -> None:
+    bucket.add_run(fork.abandoned, SHARED, JOINT - 2, JOINT)
+    if is_damaged:
+        max(Path(bucket.place.url).rglob("*.segment")).write_bytes(b"damaged")
+    assert reach(bucket.place.url, log=fork.abandoned.directory)[0] == max(fork.abandoned.entries)
+    with pytest.raises(Failed, match="the segments of the backup differ"):
+        reach(bucket.place.url, log=fork.present.directory)
+
+
+def test_rule_30_log_that_begins_after_the_segments_must_be_able_to_follow_them(
+    bucket: Bucket, fork: Fork, tmp_path: Path
+) -> None:
+    bucket.add_run(fork.abandoned, SHARED, JOINT - 2)
+    log = cut_log(fork.abandoned, tmp_path / "n1", END, JOINT)
+    assert reach(bucket.place.url, log=log) == moment_of(fork.abandoned, END)
+    entries = dict(fork.abandoned.entries)
+    entries[JOINT - 1] = replace(entries[JOINT - 1], term=entries[END].term + 1, encoded=None)
+    bucket.add_run(fork.abandoned._replace(entries=entries), JOINT - 2, JOINT - 1)
+    with pytest.raises(Failed, match="the segments of the backup differ"):
+        reach(bucket.place.url, log=log)
+
+
+def test_rule_30_log_bridges_a_hole_but_does_not_hide_one(bucket: Bucket, fork: Fork, tmp_path: Path) -> None:
+    bucket.add_run(fork.abandoned, JOINT, END)
+    assert reach(bucket.place.url, log=cut_log(fork.abandoned, tmp_path / "a", JOINT)) == moment_of(fork.abandoned, END)
+    short = cut_log(fork.abandoned, tmp_path / "b", JOINT - 2)
+    with pytest.raises(Failed, match=f"entries {JOINT - 1} to {JOINT} are missing"):
+        reach(bucket.place.url, log=short)
+    assert reach(bucket.place.url, fork.abandoned.stamp(JOINT - 2).at, short) == moment_of(fork.abandoned, JOINT - 2)
+
+
+def test_rule_30_contradiction_after_the_wanted_moment_drops_no_saved_write(bucket: Bucket, fork: Fork) -> None:
+    """All entries of `abandoned` are older than the first own entry of `present`."""
+    bucket.add_run(fork.abandoned, SHARED, END)
+    for index in SHARED, JOINT:
+        at = fork.abandoned.stamp(index).at
+        assert reach(bucket.place.url, at, fork.present.directory) == moment_of(fork.abandoned, index)
+    with pytest.raises(Failed, match="the segments of the backup differ"):
+        reach(bucket.place.url, fork.present.stamp(JOINT).at, fork.present.directory)
+
+
 def test_rule_30_export_refuses_a_snapshot_that_the_log_has_not_recorded(tmp_path: Path, fork: Fork) -> None:
     mixed = copy_node(fork.present.directory, tmp_path / "mixed")
     (other,) = (fork.abandoned.directory / "snapshots").glob(f"snapshot-*0{END}")
@@ -267,6 +343,18 @@ def test_rule_30_restore_and_export_name_both_states_after_a_reset(tmp_path: Pat
         wait_until("there is a new full backup", lambda: len(list(site.bucket.glob("*.geraft"))) == 3)
         site.add_saved(3)
         assert site.export(None) == [0, 1, 3]
+
+
+def test_rule_30_restore_continues_a_lagging_log_with_the_segments(tmp_path: Path, stack: ExitStack) -> None:
+    address = make_image(tmp_path)
+    with ExitStack() as earlier:
+        site = Site(tmp_path, earlier, address=address)
+        site.follow()
+        site.add_saved(1)
+    node = "--id", "n1", "--bootstrap", f"n1={address}", "--app", "followed_site:Shop", "--data-dir", tmp_path / "new"
+    run("restore", site.bucket, "--log", tmp_path / "image", *node)
+    restored = Site(tmp_path, stack, "new", address)
+    assert restored.connection.execute("SELECT number FROM numbers").fetchall() == [(0,), (1,)]
 
 
 def test_rule_30_running_saver_notices_a_reset_that_causes_no_error(tmp_path: Path, stack: ExitStack) -> None:
