@@ -14,6 +14,7 @@ saved_log       fetches the segments of a continuous backup for them
 log_comparison  compares these segments with the log of a node, for restore --log
 two_histories   names the states that can be restored if these files contradict each other
 restore_directory               moves a restored node into its data directory
+verify          `geraft verify-backup`, the rehearsal of a restore
 progress        progress bars on a terminal
 times           the times that --at reads, and that commands print
 log, replay, recover            the log store of a stopped node
@@ -71,6 +72,7 @@ SECTIONS = {
     "Back up and restore": {
         "backup": ("backup", "Write the state of a running cluster to a file."),
         "restore": ("restore", "Create a node of a new cluster from a backup."),
+        "verify-backup": ("verify.command", "Rehearse the restore of a backup, and verify its files."),
         "snapshot": ("backup", "Create a snapshot on a node now."),
         "recover": ("recover", "Continue with one store after the quorum was lost."),
     },

@@ -178,7 +178,7 @@ def restore(
         if factory is None and (name := class_name_in(moment.chunks())):
             raise _missing_class(name)
         try:
-            _fill(temporary, source, moment, node_id, voters, cluster_name, storage, factory)
+            fill_directory(temporary, source, moment, node_id, voters, cluster_name, storage, factory, RestoreChecks())
         except StorageForeign as error:
             if _is_assumed("factory"):
                 name = class_name_in(moment.chunks())
@@ -269,15 +269,37 @@ def _ask(address: str, tls: Tls | None) -> pb.ClusterInfoRep | GeraftError:
     return answer
 
 
+class RestoreChecks:
+    """The points at which `geraft verify-backup` examines a restore. These defaults do nothing."""
+
+    def before_loading(self, app: RaftApp) -> None:
+        """Called with the open app, before it receives any state."""
+
+    def after_replay(self, differing: list[int]) -> None:
+        """Called with the entries at which the app's state hash has differed from the hash in the log."""
+
+    def after_loading(self, app: RaftApp, snapshot_index: int) -> None:
+        """Called with the open app, once it has stored and loaded the snapshot of the restored state."""
+
+
 def _apply_later_entries(
-    app: RaftApp, log: RaftStorage, begin: Snapshot, last: EntryId, adapters: SimpleAdapters, wrapped: WrappedSnapshots
+    app: RaftApp,
+    log: RaftStorage,
+    begin: Snapshot,
+    last: EntryId,
+    adapters: SimpleAdapters,
+    wrapped: WrappedSnapshots,
+    checks: RestoreChecks,
 ) -> Snapshot:
     """Apply the entries up to `last` to the app, which holds the state of `begin`. Return a snapshot of the result.
     Raises Failed."""
     from geraft.app import DiskRaftApp
     from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 
-    sessions = apply_log(app, log, begin, last.index).cluster_state.encode()
+    applier = apply_log(app, log, begin, last.index)
+    sessions = applier.cluster_state.encode()
+    checks.after_replay(applier.hash_checker.differing)
+    del applier  # The sessions that it holds may be large.
     if isinstance(app, DiskRaftApp):
         app.commit({}, last.index)
     store = app.copy_snapshot(last.index)
@@ -298,7 +320,7 @@ def _apply_later_entries(
     return replace(begin, last_entry=last, size_bytes=size_bytes, checksum=checksum, sessions=sessions)
 
 
-def _fill(
+def fill_directory(
     directory: Path,
     source: str,
     moment: Moment,
@@ -307,6 +329,7 @@ def _fill(
     cluster_name: str,
     storage: str,
     factory: Callable[[], Any] | None,
+    checks: RestoreChecks,
 ) -> None:
     """Fill a new data directory with the state of the moment.
 
@@ -335,14 +358,16 @@ def _fill(
     wrapped = WrappedSnapshots(app, store, adapters)
     with adapters.loading(), contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))
+        checks.before_loading(app)
         with progress_bar("copying the state", kept.size_bytes) as show:
             app.save_snapshot(counted(moment.chunks(), show), kept.index)
             wrapped.check(kept.index)
         with explain_state_errors(without_secrets(source)), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:
-            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry, adapters, wrapped)
+            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry, adapters, wrapped, checks)
             origin = f"{moment.cluster_id} at {kept.last_entry.term}.{kept.index}"  # logs may end differently
+        checks.after_loading(app, kept.index)
     time = time_in_session_table(kept.sessions)
     store.open()
     try:

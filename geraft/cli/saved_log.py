@@ -92,7 +92,7 @@ class SavedLog:
         start = self._index
         segments = (one for run in self._runs for one in self._segments_in(run))
         with progress_bar("fetching segments", self._due_index - start) as show:
-            for group in _groups(segments):
+            for group in in_groups(segments):
                 write(self._fetch(group))
                 show(self._index - start)
                 if self._hole or self._has_wrong_joint or self._is_beyond_at():
@@ -187,7 +187,7 @@ class SavedLog:
         return ""
 
 
-def _groups(segments: Iterable[Segment]) -> Iterator[list[Segment]]:
+def in_groups(segments: Iterable[Segment]) -> Iterator[list[Segment]]:
     group: list[Segment] = []
     size_bytes = 0
     for segment in segments:

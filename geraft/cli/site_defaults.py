@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 VERBS_OF_SITES = (
     *("status", "cluster-info", "monitor", "config", "access"),
     *("add-server", "remove-server", "promote", "demote", "change-membership", "transfer"),
-    *("backup", "restore", "recover", "data", "db", "feed", "log"),
+    *("backup", "verify-backup", "restore", "recover", "data", "db", "feed", "log"),
 )
 """The verbs that take a site's settings from the environment. `doctor` and `secret` also prepare new clusters."""
 TARGETS = ("--seeds", "--group", "--data-dir", "--backup", "place")
@@ -79,6 +79,7 @@ def option_defaults(site: Site) -> dict[str, dict[str, Any]]:
     """Return the site's class, directory, id, members and backup as a default_map of click."""
     defaults: dict[str, dict[str, Any]] = {
         "restore": {"factory": lambda: site.app},
+        "verify-backup": {"factory": lambda: site.app},
         "replay": {"factory": lambda: site.app},
         "doctor": {"members": site.members} if site.members else {},
     }
@@ -94,6 +95,7 @@ def option_defaults(site: Site) -> dict[str, dict[str, Any]]:
         key = {"key_file": site.backup.key_file} if site.backup.key_file else {}
         defaults |= {"backup": key, "db": {"export": key}}
         defaults["restore"] |= {"source": site.backup.url, **key}
+        defaults["verify-backup"] |= {"source": site.backup.url, **key}
     return defaults
 
 

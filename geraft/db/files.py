@@ -218,6 +218,18 @@ def check_target(path: str, overwrite: bool) -> None:
             )
 
 
+def find_damage_in_copy(path: str) -> str:
+    """Return the first fault in a temporary copy of a database; "" if there is none. May change the copy."""
+    try:
+        with closing(_open_scratch(path)) as copy:
+            _report_statements(copy, lambda: None)  # lets Python handle signals
+            return _find_damage(copy)
+    except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError) as error:
+        return str(error)
+    except apsw.Error as error:
+        raise OSError(f"{path} can't be checked: {error}") from error
+
+
 def _copy_pages(source: apsw.Connection, target: apsw.Connection, after_step: Callable[[int, int], None]) -> None:
     """Replace all pages of the target. The copy commits with its last step; an earlier exception rolls it back."""
     with target.backup("main", source, "main") as backup:

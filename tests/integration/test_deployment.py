@@ -201,7 +201,7 @@ def test_systemd_units_are_valid_and_sandboxed(tmp_path: Path) -> None:
         if unit.suffix in (".service", ".timer"):
             units.append(tmp_path / unit.name)
             units[-1].write_text(unit.read_text().replace("/opt/geraft/bin/geraft", "/bin/true"))
-    assert len(units) == 3
+    assert len(units) == 5
     verified = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
     assert [line for line in verified.stderr.splitlines() if "geraft" in line] == []
     for unit in units:
