@@ -185,11 +185,23 @@ def test_docker_image_context_contains_all_sources() -> None:
     assert {line.split()[0] for line in instructions.splitlines() if line} == known
 
 
-def test_systemd_restarts_a_failing_node_without_limit() -> None:
-    """At boot the address or the disk may be late, and by default systemd gives up after some seconds."""
+@pytest.mark.linux
+def test_manual_installs_no_executable_file(tmp_path: Path) -> None:
+    commands = re.findall(r"^install .*deploy/.*$", (DEPLOY.parent / "docs/deployment.md").read_text(), re.MULTILINE)
+    (tmp_path / "etc/systemd/system").mkdir(parents=True)
+    for *words, target in map(shlex.split, commands):
+        subprocess.run([*words, tmp_path / target.lstrip("/")], cwd=DEPLOY.parent, check=True)
+    installed = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert len(installed) == len(list((DEPLOY / "systemd").iterdir()))
+    assert [path.name for path in installed if path.stat().st_mode & 0o111] == []
+
+
+def test_systemd_restarts_an_ended_node_without_limit() -> None:
+    """At boot the address or the disk may be late, and by default systemd gives up after some seconds. It also counts
+    a death by SIGHUP as no failure."""
     unit = (DEPLOY / "systemd" / "geraft.service").read_text()
     head, _, service = unit.partition("[Service]")
-    assert "\nStartLimitIntervalSec=0\n" in head and "\nRestart=on-failure\n" in service
+    assert "\nStartLimitIntervalSec=0\n" in head and "\nRestart=always\n" in service
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].values()
     assert {service["restart"] for service in services} == {"unless-stopped"}
 
