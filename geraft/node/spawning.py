@@ -186,12 +186,13 @@ def serve(lock_path: str, digest: str, master: GunicornMaster | None = None, may
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
         save = partial(prepare_nodes_for_kill, transfers_leadership=not may_be_reloaded)
         users = Users(node._storage, node._access().candidacy, started_at, master, save)
+        log_file = _LogFile(os.path.dirname(node._storage.path))
         log.info("the node process has started")
         _report(None)
         while not (reason := "it got SIGTERM" if signals else users.why_unneeded()):
             time.sleep(WATCH_SECONDS)
             _exit_if_moved(lock_path, lock_inode)
-            _rotate_log(os.path.dirname(node._storage.path))
+            log_file.check()
         _exit_if_moved(lock_path, lock_inode)  # the move may be the reason
         log.info("the node process ends, as %s", reason)
         node.stop()
@@ -214,10 +215,30 @@ def _report(error: GeraftError | None) -> None:
         pickle.dump(error, channel)
 
 
-def _rotate_log(directory: str) -> None:
-    if os.fstat(2).st_size > LOG_BYTES_MAX:
-        with suppress(FileNotFoundError):
-            os.replace(os.path.join(directory, LOG_NAME), os.path.join(directory, f"{LOG_NAME}.1"))
-        with suppress(OSError), _open_log(directory) as output:
+class _LogFile:
+    """Keeps standard output and standard error in the file LOG_NAME, also if a program such as logrotate moves it."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._path = os.path.join(directory, LOG_NAME)
+        self._was_missing = False
+
+    def check(self) -> None:
+        """Rename the file if it is too long, and reopen the path if it no longer leads to the open file."""
+        opened, named = os.fstat(2), file_status(self._path)
+        # A missing file is created only at the second check. Otherwise logrotate could fail to create it, and `rm -r`
+        # could fail to delete the directory.
+        is_just_removed = named is None and not self._was_missing
+        self._was_missing = named is None
+        if named is not None and os.path.samestat(opened, named):
+            if opened.st_size > LOG_BYTES_MAX:
+                with suppress(FileNotFoundError):
+                    os.replace(self._path, f"{self._path}.1")
+                self._reopen()
+        elif not is_just_removed:
+            self._reopen()
+
+    def _reopen(self) -> None:
+        with suppress(OSError), _open_log(self._directory) as output:
             os.dup2(output.fileno(), 1)
             os.dup2(output.fileno(), 2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -284,6 +285,34 @@ def test_long_log_is_renamed(start: Start) -> None:
     wait_until("the log is renamed", Path("n1", f"{spawning.LOG_NAME}.1").exists)
     os.kill(owner(), signal.SIGTERM)
     wait_until("the new file is used", lambda: Path("n1", spawning.LOG_NAME).exists() and "SIGTERM" in log())
+
+
+def is_logging() -> bool:
+    """Make the node log a snapshot, and return whether its log has such a line."""
+    with geraft.Client(os.environ["ADDRESS"]) as client:
+        client.take_snapshot()
+    return Path("n1", spawning.LOG_NAME).exists() and "snapshot" in log()
+
+
+def test_log_is_reopened_after_it_was_moved(start: Start) -> None:
+    worker = start()
+    for is_created in (True, False):
+        Path("n1", spawning.LOG_NAME).rename("rotated")
+        if is_created:
+            Path("n1", spawning.LOG_NAME).touch()
+        wait_until("the new file is used", lambda: worker("bank.deposit(Cheque(1))") and is_logging())
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not shutil.which("logrotate"), reason="logrotate is not installed")
+@pytest.mark.parametrize("option", ["create", "nocreate", "copytruncate"])
+def test_log_continues_after_logrotate(start: Start, option: str) -> None:
+    worker = start()
+    Path("rotation").write_text(f'"{Path("n1", spawning.LOG_NAME).absolute()}" {{\nrotate 2\ncompress\n{option}\n}}\n')
+    for _ in range(2):
+        subprocess.run(["logrotate", "--force", "--state", "state", "rotation"], check=True)
+        wait_until("the new file is used", lambda: worker("bank.deposit(Cheque(1))") and is_logging())
+        assert "\0" not in log() and "has started" not in log()
 
 
 def test_error_of_the_start_is_raised_in_the_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
