@@ -53,16 +53,22 @@ class Timeline:
         self._expectations: list[dict[str, Any]] = []
         self._firing: set[Alert] = set()
 
-    def scrape(self, pages: Pages, minutes: float, firing: Collection[Alert] = ()) -> None:
+    def scrape(self, pages: Pages, minutes: float, firing: Collection[Alert] = (), *, and_others: bool = False) -> None:
         """Add scrapes of the same pages. Exactly the alerts in `firing` must fire at the last of them.
 
         Before that, only these and the alerts of the previous call may fire.
+
+        and_others: whether further alerts may fire, as for pages of real nodes, which may show passing states.
         """
         samples: dict[str, str] = {}
         for target, page in pages.items():
             samples |= _samples_of(target, page)
         count = max(round(60 * minutes / self._interval_seconds), 1)
         self._scrapes += [samples] * count
+        if and_others:
+            for alert in firing:
+                self._expect(f'ALERTS{_labels_of(alert)} and ALERTS{{alertstate="firing"}}', [alert])
+            return
         self._expect('ALERTS{alertstate="firing"}', firing)
         seconds = count * self._interval_seconds - 1
         any_firing = f'max_over_time(ALERTS{{alertstate="firing"}}[{seconds}s])'

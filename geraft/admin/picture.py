@@ -58,7 +58,9 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
     answering = [node for node in now.nodes if "error" not in node]
     if leader is not None:
         sound = len(answering) == len(now.nodes) and not slow and not any(member["troubles"] for member in members)
-        state, explanation = ("faulty" if now.faults else "well" if sound else "impaired"), leader["explanation"]
+        sound = sound and not any(node.get("not_ready_reason") for node in answering)
+        is_faulty = now.faults or leader.get("state_difference")
+        state, explanation = ("faulty" if is_faulty else "well" if sound else "impaired"), leader["explanation"]
     elif answering:
         state, explanation = "no leader", max(answering, key=lambda node: int(node["term"]))["explanation"]
     else:

@@ -46,7 +46,7 @@ def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterabl
     return sorted(distinct.values(), key=lambda node: (node["id"], node["address"]))
 
 
-def query_status(client: Client, address: str, timeout_seconds: float) -> dict[str, Any]:
+def query_status(client: Client, address: str, timeout_seconds: float, *, makes_read: bool = False) -> dict[str, Any]:
     """Return the NodeStatus fields of a node as a dict. If the request fails, return the address and the error
     instead.
 
@@ -54,7 +54,7 @@ def query_status(client: Client, address: str, timeout_seconds: float) -> dict[s
     server denied access, or the key "other_cluster" if the client is bound to a store of another cluster.
     """
     try:
-        return asdict(client.status(address, timeout_seconds=timeout_seconds))
+        return asdict(client.status(address, timeout_seconds=timeout_seconds, makes_read=makes_read))
     except UnknownGroup as error:
         return {"address": address, "error": one_line(error), "unknown_group": True}
     except AccessDenied as error:
@@ -63,6 +63,14 @@ def query_status(client: Client, address: str, timeout_seconds: float) -> dict[s
         return {"address": address, "error": one_line(error), "other_cluster": True}
     except GeraftError as error:
         return {"address": address, "error": one_line(error)}
+
+
+def query_status_and_readiness(client: Client, address: str, timeout_seconds: float) -> dict[str, Any]:
+    """Like query_status() with makes_read, but a node that does not answer at all gets no time for the read."""
+    node = query_status(client, address, timeout_seconds)
+    if "error" in node or node["not_ready_reason"]:
+        return node
+    return query_status(client, address, timeout_seconds, makes_read=True)
 
 
 def other_app_than_kv(client: Client) -> str:

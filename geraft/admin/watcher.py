@@ -7,10 +7,12 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.admin.picture import ClusterSample, Figures, events_between, leader_of, picture_of
 from geraft.admin.survey import query_status, survey_members
+from geraft.calls.readiness_read import read_seconds_max
 from geraft.common.logs import Logger
 from geraft.common.time_limits import DefaultSeconds, time_limits
 from geraft.doctor.faults import confirm_faults, faults_in
@@ -78,15 +80,17 @@ class StatusPoller:
         self._asked: dict[str, Future[dict[str, Any]]] = {}
         self._last: dict[str, dict[str, Any]] = {}
 
-    def poll(self, address: str) -> dict[str, Any]:
+    def poll(self, address: str, *, waits_only_once: bool = False) -> dict[str, Any]:
         """Request the status of the node at the address. Return the answer, or the previous answer if this one is late.
 
         Blocks for at most patience_seconds, or for GRACE_SECONDS if the previous answer was late or missing. Threads
         may call this at the same time with different addresses.
+
+        waits_only_once: whether only the first request to an address gets patience_seconds.
         """
         last = self._last.get(address)
         asked = self._asked.get(address)
-        was_fine = asked is None and (last is None or "error" not in last)
+        was_fine = asked is None and (last is None or ("error" not in last and not waits_only_once))
         if asked is None:
             asked = self._asked[address] = self._threads.submit(self._ask, address)
         try:
@@ -213,10 +217,12 @@ class Watcher:
     def _run(self) -> None:
         patience_seconds = max(self._interval_seconds, time_limits.client_monitor_seconds) + GRACE_SECONDS
         answers = StatusPoller(self._ask, patience_seconds)
+        # A failing read takes seconds, which must not delay the other fields of the status.
+        reads = StatusPoller(self._ask_readiness, patience_seconds + read_seconds_max())
         try:
             while True:
                 began = time.monotonic()
-                self._record(self._take_sample(answers))
+                self._record(self._take_sample(partial(_poll_member, answers, reads)))
                 with self._changed:
                     if self._closed or time.monotonic() > self._wanted_until:
                         self._running = False
@@ -232,6 +238,7 @@ class Watcher:
                 self._changed.notify_all()
         finally:
             answers.close()
+            reads.close()
 
     def _ask(self, address: str) -> dict[str, Any]:
         client = self._client()
@@ -245,13 +252,16 @@ class Watcher:
                 node["measured"] = None  # the node runs an earlier release, or has just stopped
         return node
 
-    def _take_sample(self, answers: StatusPoller) -> ClusterSample:
+    def _ask_readiness(self, address: str) -> dict[str, Any]:
+        return query_status(self._client(), address, self._answer_seconds, makes_read=True)
+
+    def _take_sample(self, poll: Callable[[str], dict[str, Any]]) -> ClusterSample:
         began = time.monotonic()
 
         def survey() -> list[dict[str, Any]]:
             nonlocal began
             began = time.monotonic()
-            return survey_members(answers.poll, {*self.addresses, *self._client().servers})
+            return survey_members(poll, {*self.addresses, *self._client().servers})
 
         faults = faults_in(nodes := survey())
         if not set(faults) <= set(self._sample.faults if self._sample is not None else ()):
@@ -280,6 +290,18 @@ class Watcher:
                 del self.points[id]
             self._latest = NumberedPicture(self._latest.number + 1, picture)
             self._changed.notify_all()
+
+
+def _poll_member(answers: StatusPoller, reads: StatusPoller, address: str) -> dict[str, Any]:
+    """Return the status of a member. The member is ready only if its last current read has succeeded."""
+    node = answers.poll(address)
+    if "error" in node or node["not_ready_reason"]:
+        return node
+    read = reads.poll(address, waits_only_once=True)
+    if read.get("not_ready_reason") and read["run_id"] == node["run_id"]:
+        node["not_ready_reason"] = read["not_ready_reason"]
+        node["explanation"] += f"; is not ready: {read['not_ready_reason']}"
+    return node
 
 
 def point_of(member: Figures) -> list[float | None]:

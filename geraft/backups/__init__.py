@@ -9,6 +9,8 @@ claim        Claim: which full backup belongs to a cluster, and whether it may s
 joints       Stamp: whether two files have the same entry where they meet
 retention    Retention: deletes the files that a new full backup has made unnecessary
 saver        Saver: the loop that follows a cluster
+trial        reads a saved segment, to show that a machine could continue the backup
 
-A site runs the Saver through node/backup_process.py. cli/history.py reads what it has saved.
+A site runs the Saver through node/backup_process.py, and the trial through node/backup_trials.py.
+cli/history.py reads the saved files.
 """

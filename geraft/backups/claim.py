@@ -61,12 +61,13 @@ class Claim:
         name = self.newest_of(self._place.names(datetime.now(UTC)))
         return name if name and self.history_of(name) else ""
 
-    def check_unencrypted(self) -> None:
-        """Raise if the newest full backup is encrypted."""
-        if (names := self._place.names(datetime.now(UTC))) and self._read_head(names[-1])[1]:
+    def check_key(self) -> None:
+        """Raise if the writer has no key, and the newest full backup is encrypted."""
+        names = [] if self._key_file else self._place.names(datetime.now(UTC))
+        if names and self._read_head(names[-1])[1]:
             raise ConfigError(
-                f"the backup in {self._place.url} is encrypted, but the process that runs the node has no key: start"
-                " the site, or set GERAFT_BACKUP_KEY_FILE"
+                f"the backup in {self._place.url} is encrypted, but this process has no key: set BACKUP_KEY_FILE, or"
+                " pass --key-file. To turn encryption off, choose another URL"
             )
 
     def check_free(self) -> None:

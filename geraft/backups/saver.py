@@ -88,14 +88,24 @@ class Backoff:
 
 
 class Saver:
-    """Follows the cluster of a client. say, warn: functions that print a line about progress, and about a fault."""
+    """Follows the cluster of a client.
+
+    say, warn: functions that print a line about progress, and about a fault.
+    is_watched: whether the nodes know of this backup, and report it themselves if its first file takes too long.
+    """
 
     def __init__(
-        self, client: Client, settings: ContinuousBackup, say: Callable[[str], None], warn: Callable[[str], None]
+        self,
+        client: Client,
+        settings: ContinuousBackup,
+        say: Callable[[str], None],
+        warn: Callable[[str], None],
+        *,
+        is_watched: bool = False,
     ) -> None:
         self._client, self._key_file, self._say, self._warn = client, settings.key_file, say, warn
         self._place, self._kept = BackupDirectory(settings.url), timedelta(days=settings.keep_days)
-        self._may_lack_key = settings._may_lack_key and not settings.key_file
+        self._error_until_saved = "" if is_watched else "nothing is saved yet"
         self._segment_seconds = settings.segment_seconds
         self._poll_seconds = min(POLL_SECONDS, settings.segment_seconds)
         self._reader = secrets.randbits(63) + 1
@@ -156,7 +166,7 @@ class Saver:
         status = self._client.status()
         if status.feature_level < BACKUP_LEVEL or not status.identity:
             raise FeatureLevelTooLow("it needs release 0.4.0 on all members, and no lower feature_level_max")
-        self._error = status.backup_error or ("" if status.backup_age_seconds else "nothing is saved yet")
+        self._error = status.backup_error or ("" if status.backup_age_seconds else self._error_until_saved)
         mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, opens=True, error=self._error[:ERROR_CHARACTERS_MAX])
         self._client.ask_feed(FeedRequest(mark, of_node=False))
         return Claim(self._place, f"{status.identity}.{self._read(status.last_applied).generation}", self._key_file)
@@ -196,8 +206,7 @@ class Saver:
     # Segments
 
     def _save_run(self, claim: Claim) -> None:
-        if self._may_lack_key:
-            claim.check_unencrypted()
+        claim.check_key()
         after = self._find_end(claim)
         after = self._save_first_full() if after is None else after
         run = after.entry.index + 1
@@ -353,6 +362,7 @@ class Saver:
         with suppress(StorageError):  # The key may lack the right to delete, which the expiry reports.
             self._place.delete_unfinished()
         try:
+            Claim(self._place, "", self._key_file).check_key()
             made = self._client.backup(timeout_seconds=FULL_SECONDS)
             with closing(made.pieces):
                 start = next(made.pieces)  # Only a generator that has started cleans up.

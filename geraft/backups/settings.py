@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from importlib.util import find_spec
-from typing import ClassVar
 
 from geraft.common.urls import with_safe_repr, without_secrets
 from geraft.errors import ConfigError
@@ -16,6 +15,8 @@ SEGMENT_SECONDS = 1.0
 SEGMENT_SECONDS_MIN = 0.01
 SEGMENT_SECONDS_MAX = 30.0
 """A backup that has saved nothing for a minute counts as stopped, so the interval stays well below that."""
+BACKUP_SECONDS_MAX = 60.0
+"""The age of the newest saved write from which a continuous backup is behind. An idle cluster reaches 42 s."""
 
 
 @dataclass(frozen=True)
@@ -33,9 +34,6 @@ class ContinuousBackup:
     key_file: str = ""
     keep_days: float = KEEP_DAYS
     segment_seconds: float = SEGMENT_SECONDS
-
-    _may_lack_key: ClassVar[bool] = False
-    """Whether the site may have a key file that these settings do not name."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.url, str | os.PathLike) or not ("://" in str(self.url) or os.path.isabs(self.url)):

@@ -40,6 +40,11 @@ def seconds_until(deadline: float) -> float:
     return max(deadline - monotonic(), time_limits.client_last_attempt_seconds)
 
 
+def read_seconds_max() -> float:
+    """Return the longest time for which a probe waits for its read."""
+    return time_limits.call_readiness_seconds + time_limits.client_last_attempt_seconds
+
+
 class SharedRead:
     """Lets all probes of one process share a read that is running or has just ended. Safe in any thread."""
 
@@ -59,6 +64,6 @@ class SharedRead:
             self._result = monotonic(), failure
 
         if self._result[0] < oldest:
-            self._flight.run(run, seconds + time_limits.client_last_attempt_seconds)
+            self._flight.run(run, read_seconds_max())
         ended_at, failure = self._result
         return failure if ended_at >= oldest else "a current read has not ended in time"

@@ -21,7 +21,7 @@ from geraft.admin.command import (
     make_timeout_option,
     one_line,
 )
-from geraft.backups.claim import head_in, history_in
+from geraft.backups.claim import Claim, head_in, history_in
 from geraft.backups.location import BackupDirectory
 from geraft.backups.retention import Retention
 from geraft.backups.settings import KEEP_DAYS, SEGMENT_SECONDS, ContinuousBackup
@@ -103,8 +103,8 @@ def backup(
     owner can read it. URL can be any URL that fsspec supports, such as s3://bucket/backups; files there are named after
     the time of the last write in them.
 
-    With --node the leader is spared the work, but the state may be slightly older. To change the key, edit the file of
-    --key-file as you would for encrypted snapshots.
+    With --node the leader is spared the work, but the state may be slightly older. Without --key-file, the command
+    refuses a URL whose newest backup is encrypted.
 
     \b
     Example
@@ -168,6 +168,8 @@ def backup(
         with suppress(StorageFailed):  # the credentials may allow only uploads
             if place.owner() not in ("", history_in([head])):  # a restore would ignore this backup
                 raise Failed(f"{place.url} holds the continuous backup of another cluster: choose another URL")
+        with suppress(StorageFailed):
+            Claim(place, "", str(key_file or "")).check_key()
         return place.put(encrypt_backup(chain([head], made.pieces), key_file), made.written_at, made.last_index)
 
     def put() -> None:

@@ -23,7 +23,7 @@ from geraft.admin.command import (
     timeout_option,
 )
 from geraft.admin.picture import databases_of, error_of, leader_of, newest_of
-from geraft.admin.survey import query_status, survey_members
+from geraft.admin.survey import query_status, query_status_and_readiness, survey_members
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
 from geraft.doctor.faults import Fault, NamedBackup, confirm_faults, describe_apps, describe_backup, faults_in
@@ -65,11 +65,12 @@ def status(
 
     The line below the table states whether the cluster survives the loss of a machine now.
 
-    Exits with 1 if no node answers. --check also fails without a leader that has a quorum, and for two clusters, two
-    leaders, a running member without its vote, a listed machine that is no member, different states, apps that declare
-    different names, a nearly full disk, a disk without room to catch up after an absence, a site with different
-    SECRET_KEYs, and a continuous backup that is not made, fails or is more than a minute behind. It asks twice before
-    it fails.
+    Exits with 1 if no node answers. With --check, each node makes a current read, as for a readiness probe. The check
+    fails unless the leader and a majority of the voters are ready. It also fails for two clusters, two leaders, a
+    running member without its vote, a listed machine that is no member, different states, apps that declare different
+    names, a nearly full disk, a disk without room to catch up after an absence, a site with different SECRET_KEYs, a
+    continuous backup that fails or is more than a minute behind, and a machine that could not continue that backup. It
+    asks twice before it fails.
 
     \b
     Example
@@ -192,17 +193,22 @@ def collect_statuses(seeds: tuple[str, ...], timeout_seconds: float, group: str 
 def examine(
     seeds: tuple[str, ...], timeout_seconds: float, group: str, *, must_survive: bool = False
 ) -> tuple[list[dict[str, Any]], list[Fault]]:
-    """Return the statuses like collect_statuses(), and the faults. Asks again if the first answers look unhealthy."""
+    """Return the statuses after a current read of each node, and the faults. Asks again if they look unhealthy."""
     with client_of(seeds, timeout_seconds, group) as client:
-        survey = partial(survey_members, lambda address: query_status(client, address, timeout_seconds), seeds)
+        ask = partial(query_status_and_readiness, client, timeout_seconds=timeout_seconds)
+        survey = partial(survey_members, ask, seeds)
         nodes = survey()
-        is_settled = any(map(_leads_a_quorum, nodes)) or all("error" in node for node in nodes)
+        had_leader = any(map(_leads_a_quorum, nodes))
+        is_settled = had_leader or all("error" in node for node in nodes)
         if must_survive and not survival_of(nodes, leader_of(nodes)).survives:
             is_settled = False
         listed_ids, backup = _listed_by_site(seeds, group), _backup_of_site(seeds, group)
         if is_settled and not faults_in(nodes, listed_ids, backup):
             return nodes, []
-        return confirm_faults(nodes, survey, listed_ids, backup)
+        nodes, faults = confirm_faults(nodes, survey, listed_ids, backup)
+        if had_leader and not any(map(_leads_a_quorum, nodes)):  # the second survey may have met a change of the leader
+            return confirm_faults(nodes, survey, listed_ids, backup)
+        return nodes, faults
 
 
 def _listed_by_site(seeds: tuple[str, ...], group: str) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Literal, Self, TypeVar
 
 from geraft.calls.fresh_reads import FreshReads
 from geraft.calls.membership import MembershipMethods
+from geraft.calls.readiness_read import read_seconds_max
 from geraft.calls.request_writes import record_write
 from geraft.calls.requests import (
     LOCAL_CONSISTENCIES,
@@ -349,16 +350,23 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
     # The node and its cluster
 
-    def status(self, address: str = "", timeout_seconds: float | None = None) -> NodeStatus:
+    def status(
+        self, address: str = "", timeout_seconds: float | None = None, *, makes_read: bool = False
+    ) -> NodeStatus:
         """Return the status of the asked node, and its view of the peers.
 
         A node in this process returns its own status without sending messages. If a Client is given an address, the
         node there may belong to another cluster; the status shows its cluster.
+
+        makes_read: the node first makes the current read of a readiness probe, and reports a failure in
+        not_ready_reason. That read takes up to 3.5 seconds, which are added to the timeout. The node of a group makes
+        no read, and neither does a release before 0.8.0.
         """
-        seconds = self._seconds(timeout_seconds)
+        seconds = self._seconds(timeout_seconds) + (read_seconds_max() if makes_read else 0.0)
         if address:
-            return self._remote().status_at(checked_address(address), monotonic() + seconds, is_named=True)
-        return self._slot().call(lambda route: route.status(seconds))
+            deadline = monotonic() + seconds
+            return self._remote().status_at(checked_address(address), deadline, is_named=True, makes_read=makes_read)
+        return self._slot().call(lambda route: route.status(seconds, makes_read))
 
     def measurements(self, address: str = "", timeout_seconds: float | None = None) -> Measurements:
         """Return the node's queue lengths, counters, and latencies of commits, applies, log writes and reads.

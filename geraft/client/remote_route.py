@@ -452,19 +452,23 @@ class RemoteRoute(Route):
             raise probe.no_answer_error()
         return ask(gateway.view.leader or next(iter(list(probe.answers)), first), deadline)
 
-    def status(self, timeout_seconds: float) -> NodeStatus:
-        return self.ask_any(monotonic() + timeout_seconds, self.status_at)
+    def status(self, timeout_seconds: float, makes_read: bool = False) -> NodeStatus:
+        return self.ask_any(monotonic() + timeout_seconds, partial(self.status_at, makes_read=makes_read))
 
-    def status_at(self, address: str, deadline: float, *, is_named: bool = False) -> NodeStatus:
+    def status_at(
+        self, address: str, deadline: float, *, is_named: bool = False, makes_read: bool = False
+    ) -> NodeStatus:
         """Return the status of one server.
 
         is_named: True if the user has specified the server. The server may then belong to another cluster, unless the
         client is restricted to the cluster of a given store.
+        makes_read: whether the server first makes the current read of a readiness probe.
         """
         of_any_cluster = is_named and self.gateway.checked.takes_first_cluster
+        request = pb.StatusReq(makes_read=makes_read)
         try:
             record = self.gateway.requests.ask(
-                address, "Status", pb.StatusReq(), pb.StatusRep, deadline, of_any_cluster=of_any_cluster
+                address, "Status", request, pb.StatusRep, deadline, of_any_cluster=of_any_cluster
             )
         except (Unreachable, UnknownGroup):
             self.gateway.view.note_unreachable(address)

@@ -1,6 +1,5 @@
-"""Faults that a cluster hides while it accepts writes: a second cluster, a second leader, a member without its vote, a
-listed machine that is no member, a nearly full disk, a disk without room to catch up, a continuous backup that is
-behind or is not made, a site with different secret keys, members whose apps declare different names.
+"""The faults that the status of the members shows. They concern readiness, two clusters or leaders, votes and
+membership, disk space, the continuous backup, the secret keys of a site, and the names of apps.
 
 `geraft status --check`, `geraft doctor` and the web page report them. A member that is down is no such fault.
 """
@@ -15,15 +14,16 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any
 
+from geraft.backups.settings import BACKUP_SECONDS_MAX
+from geraft.doctor.survival import unready_voters
 from geraft.node.opener import NO_BACKUP, misses_backup
 
 CONFIRM_SECONDS = 1.0
 """Pause before the second survey. It is longer than a leadership transfer, or the confirmation of a started node."""
-BACKUP_SECONDS_MAX = 60.0
-"""The age of the newest saved write from which a continuous backup is behind. An idle cluster reaches 42 s."""
 VOTERS_MIN = 3
 """The number of voters that a cluster needs to survive the loss of one."""
 OF_TWO = "correct the addresses. If both are yours, back up each, then stop one and move its directories away"
+NOT_READY = "it is not ready for writes"
 
 Nodes = list[dict[str, Any]]
 
@@ -62,7 +62,10 @@ def confirm_faults(
 ) -> tuple[Nodes, list[Fault]]:
     """Pause and repeat the survey that gave `nodes`. Return its new result, and the faults that both results show."""
     time.sleep(CONFIRM_SECONDS)
-    suspected, nodes = faults_in(nodes, listed_ids, backup), survey()
+    suspected = faults_in(nodes, listed_ids, backup)
+    if not any(node.get("role") == "leader" for node in nodes):
+        suspected.append(Fault("cluster", NOT_READY, "", ""))
+    nodes = survey()
     return nodes, [fault for fault in faults_in(nodes, listed_ids, backup) if fault in suspected]
 
 
@@ -80,6 +83,8 @@ def faults_in(
         terms = ", ".join(f"{node['id']} in term {node['term']}" for node in leaders)
         addresses = ", ".join(node["address"] for node in leaders)
         faults.append(Fault("cluster", f"it has {len(leaders)} leaders ({terms})", addresses, OF_TWO))
+    if leaders:
+        faults += _unready_majority(max(leaders, key=lambda node: int(node.get("term", 0))), members)
     refusals = {peer["id"]: peer["refusal"] for leader in leaders for peer in leader["peers"] if peer["refusal"]}
     for node in nodes if members else ():
         id, advice = node["id"] or node["address"], "solve this before you stop another member"
@@ -106,22 +111,41 @@ def faults_in(
             advice = "see the log of the leader. If you have ended this backup, run geraft feed drop geraft-backup"
             faults.append(Fault("cluster", "its continuous backup is behind", describe_backup(leader), advice))
         faults += _missing_backups(leader, members, backup)
-    return [*faults, *_different_keys(members), *_different_apps(members)]
+    return [*faults, *_failed_trials(members), *_different_keys(members), *_different_apps(members)]
+
+
+def _unready_majority(leader: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
+    """Yield a fault unless the leader and a majority of the voters are ready."""
+    unready = unready_voters(nodes, leader)
+    voters = 1 + sum(peer["voter"] for peer in leader["peers"])
+    if leader["id"] in unready or 2 * len(unready) >= voters:
+        reasons = {node["id"]: node.get("not_ready_reason") for node in nodes}
+        details = (f"{id} ({reasons.get(id) or 'it is down, cut off or behind'})" for id in sorted(unready))
+        advice = "see the state of these nodes in geraft status, and their logs (docs/troubleshooting.md)"
+        yield Fault("cluster", NOT_READY, f"not ready: {', '.join(details)}", advice)
+
+
+def _failed_trials(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
+    advice = "give all machines access to the same place of the backup, and the same keys (docs/backups.md)"
+    for node in nodes:
+        if (error := node.get("backup_trial_error")) and node.get("membership") != "removed":
+            yield Fault(node["id"], "it can't continue the backup", error, advice)
 
 
 def _missing_backups(
     leader: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]], backup: NamedBackup | None
 ) -> Iterator[Fault]:
-    """Yield the site's node unless it makes the site's backup, and the leader if it leaves a backup to other nodes."""
+    """Yield the nodes that lack the URL of the site or of other nodes. Without that URL, they make no trial of it."""
     summary = "it does not make the continuous backup"
     advice = "set the same BACKUP_URL on every machine, and restart all processes that use the node (docs/backups.md)"
     makers = [node["id"] for node in nodes if node.get("backup_id", "") not in ("", NO_BACKUP)]
     for node in nodes:
         is_unsaved = node is leader and node["id"] not in makers and not describe_backup(node)
+        may_lead_without = node.get("backup_id") == NO_BACKUP and node.get("membership") not in ("learner", "removed")
         if backup is not None and (is_unsaved or (node["id"] == backup.node_id and misses_backup(node, backup.id))):
             yield Fault(node["id"], summary, f"process {node['process_id']} runs it without the site's URL", advice)
-        elif makers and is_unsaved:
-            yield Fault(node["id"], summary, f"it leads, and has no URL although {makers[0]} has one", advice)
+        elif makers and (is_unsaved or may_lead_without):
+            yield Fault(node["id"], summary, f"it has no URL although {makers[0]} has one", advice)
 
 
 def _different_keys(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -64,6 +65,12 @@ def why_pages_fail(node: object, status: NodeStatus) -> str:
     if not isinstance(node, ClusterMethods):
         return ""  # a cluster in memory, or a program's own object, which has only a status
     return _Probes.of(node).read.failure_of(partial(_read, node, status.databases))
+
+
+def status_after_read(node: Any) -> NodeStatus:
+    """Return node.status(), in which the node is ready only if this process has just made a current read."""
+    status = shared_status(node)
+    return replace(status, not_ready_reason=status.not_ready_reason or why_pages_fail(node, status))
 
 
 def _read(node: ClusterMethods, databases: Sequence[DatabaseStatus], deadline: float) -> str:

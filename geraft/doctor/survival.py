@@ -27,9 +27,7 @@ def survival_of(nodes: Sequence[Mapping[str, Any]], leader: Mapping[str, Any] | 
     if not peers:
         return Survival(False, f"{leader['id']} is the only voter")
     answers = {node["id"]: node for node in nodes if "error" not in node}
-    unready = [peer["id"] for peer in peers if not _is_ready(peer, answers.get(peer["id"]))]
-    if leader["not_ready_reason"]:
-        unready.append(leader["id"])
+    unready = unready_voters(nodes, leader)
     voters = 1 + len(peers)
     ready = voters - len(unready)
     majority = voters // 2 + 1
@@ -42,11 +40,18 @@ def survival_of(nodes: Sequence[Mapping[str, Any]], leader: Mapping[str, Any] | 
     return Survival(ready > majority, reason)
 
 
+def unready_voters(nodes: Sequence[Mapping[str, Any]], leader: Mapping[str, Any]) -> list[str]:
+    """Return the ids of the voters that take no part in writes now. The leader may be among them."""
+    answers = {node["id"]: node for node in nodes if "error" not in node}
+    unready = [peer["id"] for peer in leader["peers"] if peer["voter"] and not _is_ready(peer, answers.get(peer["id"]))]
+    return [*unready, leader["id"]] if leader.get("not_ready_reason") else unready
+
+
 def _is_ready(peer: Mapping[str, Any], answer: Mapping[str, Any] | None) -> bool:
     """Whether a voter takes part in writes. peer: the leader's view of it. answer: its own status, if it sent one."""
     if not peer["connected"] or peer["refusal"] or peer.get("is_behind"):
         return False
     if answer is not None:
-        return not answer["not_ready_reason"]
+        return not answer.get("not_ready_reason")
     # A firewall may hide a running member from the caller, and the connection to a frozen machine stays open.
     return peer["heard_seconds_ago"] is not None and peer["heard_seconds_ago"] < HEARD_SECONDS

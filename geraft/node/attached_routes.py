@@ -163,8 +163,8 @@ class AttachedRoute(RemoteRoute):
     def ask_feed(self, ask: FeedRequest) -> FeedPage:
         return self.ask_feed_at(self.find_home(), ask)
 
-    def status(self, timeout_seconds: float) -> NodeStatus:
-        return self.status_at(self.find_home(), monotonic() + timeout_seconds)
+    def status(self, timeout_seconds: float, makes_read: bool = False) -> NodeStatus:
+        return self.status_at(self.find_home(), monotonic() + timeout_seconds, makes_read=makes_read)
 
 
 class ParentRoute(AttachedRoute):
@@ -341,10 +341,12 @@ class DirectoryRoute(AttachedRoute):
             return connection.wait_for_read(call, until, forwarded=direct)
         return wait_while_alive(call.wait, self._is_home_alive, seconds, until)
 
-    def status(self, timeout_seconds: float) -> NodeStatus:
+    def status(self, timeout_seconds: float, makes_read: bool = False) -> NodeStatus:
         """Ask until the timeout, which no attempt exceeds, as readiness pages rely on it. 0 allows a short time."""
         deadline = monotonic() + (timeout_seconds or time_limits.client_last_attempt_seconds)
-        return retry_until(deadline, lambda: self.status_at(self.find_home(), deadline), self.may_retry)
+        return retry_until(
+            deadline, lambda: self.status_at(self.find_home(), deadline, makes_read=makes_read), self.may_retry
+        )
 
     def measurements(self, timeout_seconds: float) -> Measurements:
         return self._repeat(timeout_seconds, lambda left: self.measurements_at(self.find_home(), monotonic() + left))

@@ -152,7 +152,7 @@ def _save(address: str, tls: Tls | None, settings: ContinuousBackup) -> NoReturn
         os.write(2, f"{line}\n".encode(errors="replace"))
 
     try:
-        saver = Saver(Client(address, secret="", tls=tls), settings, lambda line: None, warn)
+        saver = Saver(Client(address, secret="", tls=tls), settings, lambda line: None, warn, is_watched=True)
         start_native_thread(end_with_socket, name="geraft watch of the node")
         saver.run()
     except GeraftError as error:

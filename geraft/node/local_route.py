@@ -211,9 +211,9 @@ class LocalRoute(Route):
     def leaderless_seconds(self) -> float:
         return self._runtime.parts.raft_signals.leaderless_seconds() if self._life.runs_here else 0.0
 
-    def status(self, timeout_seconds: float) -> NodeStatus:
+    def status(self, timeout_seconds: float, makes_read: bool = False) -> NodeStatus:
         self._life.check()
-        return self._runtime.report.status()
+        return self._runtime.report.status(makes_read=makes_read)
 
     def measurements(self, timeout_seconds: float) -> Measurements:
         self._life.check()

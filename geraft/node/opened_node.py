@@ -35,6 +35,7 @@ from geraft.errors import (
 )
 from geraft.node.attached_routes import DirectoryRoute
 from geraft.node.backup_process import BackupProcess
+from geraft.node.backup_trials import BackupTrials
 from geraft.node.candidates import Candidacy
 from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
@@ -534,6 +535,7 @@ class _NodeAccess(RouteSlot):
         if self._opened._backup is not None:
             with suppress(NodeStopped):  # the interpreter is ending
                 BackupProcess(self._node, self._opened._backup)
+                BackupTrials(self._node, self._opened._backup)
         own = self.candidacy.own
         if own.failure or own.is_stuck:
             self.candidacy.update(failure="", is_stuck=False)

@@ -121,10 +121,19 @@ def start_process(title: str, descriptors: list[int]) -> None:
     if "python" not in os.path.basename(python).lower():  # uWSGI and mod_wsgi name their own program
         python = os.path.join(sys.prefix, "bin", "python{}.{}".format(*sys.version_info))
     actions = [(os.POSIX_SPAWN_DUP2, descriptor, place) for place, descriptor in enumerate(descriptors)]
-    command = [python, "-P", SCRIPT, title]
+    command = [python, "-P", *_script_arguments(), title]
     child = unpatched("os", "posix_spawn")(python, command, os.environ, file_actions=actions, setsigmask=())
     with suppress(ChildProcessError):  # the host reaps all its children
         unpatched("os", "waitpid")(child, 0)  # it forks the process at once, and ends
+
+
+def _script_arguments() -> list[str]:
+    """Return the arguments with which an interpreter runs SCRIPT. A file in a zipapp is passed as text."""
+    if os.path.isfile(SCRIPT):
+        return [SCRIPT]
+    from importlib.resources import files
+
+    return ["-c", files("geraft.node").joinpath(os.path.basename(SCRIPT)).read_text()]
 
 
 def wait_until_unused_process_ends(storage: DiskStorage) -> None:

@@ -325,7 +325,8 @@ class NodeRuntime:
         self.tuner.also += [ticker.tune, transport.tune]
         if shared is None:
             # A group makes no read for a probe, as that would end its quiescence.
-            transport.health.require_read(partial(SharedRead().failure_of, partial(why_not_current, self._ask_index)))
+            report.probe_readiness = partial(SharedRead().failure_of, partial(why_not_current, self._ask_index))
+            transport.health.require_read(report.probe_readiness)
             notices = CommitNoticeTimer(parts.inbox)
             parts.ticks.restart_notice_timer, life.stop_ticks = notices.restart, notices.stop
         else:

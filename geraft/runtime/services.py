@@ -150,8 +150,8 @@ class NodeServices(Services):
             listed=[pb.Member(id=id, address=address) for id, address in (self._spec.bootstrap or {}).items()],
         )
 
-    def status(self) -> pb.StatusRep:
-        return encode_status(self._report.status())
+    def status(self, *, makes_read: bool = False) -> pb.StatusRep:
+        return encode_status(self._report.status(makes_read=makes_read))
 
     def measurements(self) -> pb.MeasureRep:
         return encode_measurements(self._report.measurements())

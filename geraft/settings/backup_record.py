@@ -1,7 +1,7 @@
 """Passes the key file and the retention of a site's backup to processes that do not load the site's code.
 
 A site may have BACKUP_URL in a variable, and the other settings of the backup in its code. With the variables alone, a
-process would upload unencrypted data, and would delete backups that the site keeps.
+process could not continue an encrypted backup, and would delete backups that the site keeps.
 """
 
 from __future__ import annotations
@@ -18,12 +18,6 @@ from geraft.files import new_file, open_file, write_all
 from geraft.settings.reader import site_variables
 
 RECORD_NAME = "backup-settings"
-
-
-class UnconfirmedBackup(ContinuousBackup):
-    """The backup of a process without the site's code. It adds no plain files to an encrypted backup."""
-
-    _may_lack_key = True
 
 
 def record_backup(directory: str, backup: ContinuousBackup) -> None:
@@ -53,7 +47,7 @@ def with_recorded_settings(directory: str, backup: ContinuousBackup) -> Continuo
     """
     backup = _merge(backup, _read(directory, backup) or backup)
     keep_days = backup.keep_days if "BACKUP_KEEP_DAYS" in site_variables() else KEEP_DAYS_MAX
-    return UnconfirmedBackup(backup.url, backup.key_file, keep_days, backup.segment_seconds)
+    return replace(backup, keep_days=keep_days)
 
 
 def _merge(backup: ContinuousBackup, recorded: ContinuousBackup) -> ContinuousBackup:

@@ -114,7 +114,8 @@ class Services(Protocol):
 
     def cluster_info(self) -> pb.ClusterInfoRep: ...
 
-    def status(self) -> pb.StatusRep: ...
+    def status(self, *, makes_read: bool = False) -> pb.StatusRep:
+        """Return the node's status. With makes_read, block for the current read of a readiness probe first."""
 
     def measurements(self) -> pb.MeasureRep: ...
 

@@ -27,6 +27,22 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.cluster }} has no leader: no write is taken"
           description: "More than half of the voters are down or can't reach each other. geraft status and geraft doctor say which."
+      - alert: GeraftNotReady
+        # The rule of geraft status --check: the leader is not ready, or the ready voters are no majority.
+        expr: |
+          max by (cluster) (
+            (geraft_ready == 0 and on (cluster, node) geraft_role{role="leader"} == 1)
+            or 2 * sum by (cluster, node) (
+              geraft_peer_voter and on (cluster, peer) (
+                geraft_peer_connected == 0 or label_replace(geraft_ready == 0, "peer", "$1", "node", "(.*)")
+              )
+            ) > sum by (cluster, node) (geraft_peer_voter)
+          )
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} has a leader, but is not ready for writes"
+          description: "The leader or a majority of the voters is not ready. geraft status --check says why."
       - alert: GeraftAppFailing
         expr: geraft_app_failing == 1
         for: 1m
@@ -108,6 +124,15 @@ groups:
         annotations:
           summary: "The continuous backup of {{ $labels.cluster }} is behind"
           description: "geraft status says why."
+      - alert: GeraftBackupAtRisk
+        expr: |
+          geraft_backup_trial_failing == 1
+          or (geraft_backup_configured == 0 and on (cluster) geraft_backup_configured == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} could not continue the backup of {{ $labels.cluster }} as the leader"
+          description: "It lacks the URL, the place, the credentials or the key. geraft status --check says which."
       - alert: GeraftHubStalls
         expr: increase(geraft_hub_stalls_total[10m]) > 5
         labels: {severity: warning}

@@ -38,6 +38,7 @@ GAUGES = {
     "geraft_snapshot_index": ("Last entry of the newest snapshot.", []),
     "geraft_snapshot_size_bytes": ("Size of the newest snapshot.", []),
     "geraft_leader_known": ("Whether the node knows a leader.", []),
+    "geraft_ready": ("Whether the node is ready, which includes a current read.", []),
     "geraft_vote_missing": ("Whether the node can't vote although it should be a voter.", []),
     "geraft_member_listed": ("1 for each id in the member list with which this member was started.", ["member"]),
     "geraft_app_failing": ("Whether process_write keeps raising or hangs.", []),
@@ -48,6 +49,8 @@ GAUGES = {
     "geraft_disk_filling": ("Whether the disk needs more space soon.", []),
     "geraft_backup_age_seconds": ("Age of the newest write that the continuous backup has saved; 0 without one.", []),
     "geraft_backup_failing": ("Whether the continuous backup fails.", []),
+    "geraft_backup_trial_failing": ("Whether the node could not continue the backup as the leader.", []),
+    "geraft_backup_configured": ("Whether the node has a backup URL. Absent if it needs none, or can have none.", []),
     "geraft_read_lease_held": ("Whether the node holds a read lease.", []),
     "geraft_calls_waiting": ("Callers at the node, by what they wait for.", ["kind"]),
     "geraft_signal_receivers_slow": ("Receivers of signals that are slow at present.", []),
@@ -200,7 +203,7 @@ class Exporter(Collector):
         asked: list[Asked] = []
         for node, counts in nodes:
             try:
-                asked.append((node.status(), node.measurements(), counts))
+                asked.append((node.status(makes_read=True), node.measurements(), counts))
             except GeraftError:
                 continue  # the node has stopped
         yield from gauges_of([status for status, _, _ in asked])
@@ -284,6 +287,7 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
             "geraft_snapshot_index": status.snapshot_index,
             "geraft_snapshot_size_bytes": status.snapshot_size_bytes,
             "geraft_leader_known": bool(status.leader_id),
+            "geraft_ready": not status.not_ready_reason,
             "geraft_vote_missing": bool(status.vote_error) and status.membership != "removed",
             "geraft_app_failing": bool(status.apply_error),
             "geraft_snapshots_failing": bool(status.snapshot_error),
@@ -293,6 +297,7 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
             "geraft_disk_filling": bool(status.disk_warning),
             "geraft_backup_age_seconds": status.backup_age_seconds,
             "geraft_backup_failing": bool(status.backup_error),
+            "geraft_backup_trial_failing": bool(status.backup_trial_error) and status.membership != "removed",
             "geraft_read_lease_held": status.has_read_lease,
             "geraft_signal_receivers_slow": sum(receiver.busy_seconds > 0 for receiver in status.receivers),
         }.items():
@@ -300,6 +305,9 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
         if status.membership in ("voter", "learner"):
             for id in status.listed_ids:
                 gauges["geraft_member_listed"].add_metric([*labels, id], 1)
+            has_url = status.backup_id != "none"
+            if status.backup_id and (has_url or status.membership == "voter"):
+                gauges["geraft_backup_configured"].add_metric(labels, float(has_url))
         waiting = {"write": status.writes_waiting, "read": status.reads_waiting, "leader": status.calls_parked}
         for kind, count in waiting.items():
             gauges["geraft_calls_waiting"].add_metric([*labels, kind], count)

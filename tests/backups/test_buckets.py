@@ -23,9 +23,8 @@ from followed_site import Site
 from geraft import FsspecRepository
 from geraft.backups import claim, saver
 from geraft.backups.location import BackupDirectory
-from geraft.backups.settings import ContinuousBackup
+from geraft.backups.settings import BACKUP_SECONDS_MAX, ContinuousBackup
 from geraft.cli import main
-from geraft.doctor.faults import BACKUP_SECONDS_MAX
 from geraft.errors import ConfigError, SnapshotFailed, StorageFailed
 from geraft.testing.cluster import wait_until
 
@@ -138,6 +137,15 @@ def test_scheduled_backup_succeeds_without_the_right_to_delete(url: str, bucket:
     done = CliRunner().invoke(main, ["backup", url, "--keep", "1", "--seeds", site.address])
     assert done.exit_code == 0
     assert "warning: old backups stay" in done.output and "can't be cleaned up" in done.output
+
+
+@pytest.mark.parametrize("denied", [{"LIST", "GET", "HEAD"}, {"GET", "HEAD"}], ids=["upload", "upload and list"])
+def test_single_backup_needs_no_right_to_read(url: str, bucket: StrictBucket, site: Site, denied: set[str]) -> None:
+    put_full(BackupDirectory(url), NOW - timedelta(days=1), 1, f"{site.store.node.status().identity}.0")
+    bucket.denied |= denied
+    assert CliRunner().invoke(main, ["backup", url, "--seeds", site.address]).exit_code == 0
+    bucket.denied.clear()
+    assert len(BackupDirectory(url).names(NOW)) == 2
 
 
 def test_old_s3fs_writes_the_backup_and_names_the_extra(url: str, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,7 +59,8 @@ def status(id: str, **changes: Any) -> dict[str, Any]:
 
 
 def peer(id: str, **changes: Any) -> dict[str, Any]:
-    return {"id": id, "address": MEMBERS.get(id, "d:7001"), "voter": True, "connected": True, "refusal": "", **changes}
+    usual = {"voter": True, "connected": True, "refusal": "", "heard_seconds_ago": 0.0}
+    return {"id": id, "address": MEMBERS.get(id, "d:7001"), **usual, **changes}
 
 
 def members(**changes: dict[str, Any]) -> list[MemberReport]:

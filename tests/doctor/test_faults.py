@@ -28,6 +28,7 @@ def node(id: str, role: str = "follower", refusal: str = "", **changes: Any) -> 
     ]
     return {
         **dict.fromkeys(("apply_error", "snapshot_error", "vote_error", "app", "explanation"), ""),
+        "not_ready_reason": "",
         **dict.fromkeys(("snapshot_index", "snapshot_size_bytes", "log_size_bytes", "process_id", "log_base_index"), 0),
         **dict.fromkeys(("writes_waiting", "reads_waiting", "calls_parked", "answer_seconds"), 0),
         **dict.fromkeys(("last_log_index", "commit_index", "last_applied"), 0),
@@ -71,8 +72,16 @@ FAULTS = {
     "an empty node": ([node("n3", membership="none", cluster_id="list")], "n3: it waits to join"),
     "a refused store": ([REFUSING], "n3: it gets no entries from the leader: another store"),
     "another secret": ([REFUSING, failed(refused=True)], "n3: it gets no entries from the leader"),
+    "an unready leader": ([node("n1", "leader", not_ready_reason="why")], "not ready for writes: not ready: n1 (why)"),
+    "an unready majority": (
+        [node("n2", not_ready_reason="why"), node("n3", not_ready_reason="why")],
+        "cluster: it is not ready for writes: not ready: n2 (why), n3 (why)",
+    ),
+    "different states": ([node("n1", "leader", state_difference="n3 differs", explanation="n3 differs")], "n3 differs"),
+    "a failed trial": ([node("n3", backup_trial_error="why")], "n3: it can't continue the backup: why"),
 }
 HARMLESS = {
+    "an unready minority": [node("n3", not_ready_reason="why")],
     "a learner": [node("n3", membership="learner")],
     "a second address": [node("n3", address="alias:1")],
     "a member that is down": [REFUSING, failed()],
@@ -91,7 +100,8 @@ class Answers:
         self._seeds = tuple(surveys[0])
         monkeypatch.setattr(faults, "time", SimpleNamespace(sleep=lambda seconds: self._next()))
         monkeypatch.setattr(status, "client_of", lambda *arguments: nullcontext())
-        monkeypatch.setattr(status, "query_status", lambda client, address, seconds: self.of(address))
+        monkeypatch.setattr(status, "query_status_and_readiness", lambda client, address, **_: self.of(address))
+        monkeypatch.setattr(Watcher, "_ask_readiness", lambda watcher, address: self.of(address))
         monkeypatch.setattr(Watcher, "_ask", lambda watcher, address: self.of(address))
 
     def _next(self) -> None:
@@ -134,3 +144,10 @@ def test_fault_that_the_second_survey_lacks_is_not_reported(monkeypatch: pytest.
 
 def test_check_asks_again_if_it_misses_the_leader_during_a_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
     assert Answers(monkeypatch, surveyed(node("n1")), surveyed()).check() == (0, "")
+    starting = surveyed(node("n2", vote_error="has just started"))
+    assert Answers(monkeypatch, starting, surveyed(node("n1")), surveyed()).check() == (0, "")
+
+
+def test_check_fails_if_the_new_leader_after_an_election_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    surveys = surveyed(node("n1")), surveyed(*FAULTS["an unready leader"][0])
+    assert Answers(monkeypatch, *surveys).check()[0] == 1

@@ -17,7 +17,7 @@ from geraft.errors import ConfigError
 from geraft.frameworks.site_store import open_store
 from geraft.security.secret import SecretTls, new_secret
 from geraft.settings import misspelt
-from geraft.settings.backup_record import UnconfirmedBackup, record_backup, with_recorded_settings
+from geraft.settings.backup_record import record_backup, with_recorded_settings
 from geraft.sites import SETTING_NAMES, SiteSettings
 from geraft.structures import Structures
 
@@ -154,25 +154,25 @@ def test_backup_keeps_the_key_and_the_retention_in_the_code_of_the_site(
             patch.setattr("geraft.sites.Site.open", lambda *_: None)
             patch.setattr("sys.argv", ["manage.py", "runserver"])
             open_store(site, Structures, (), bool)
-        assert arguments_of(opener, **BACKUP)["backup"] == UnconfirmedBackup("/saved", key_file, days)
+        assert arguments_of(opener, **BACKUP)["backup"] == ContinuousBackup("/saved", key_file, days)
 
 
 def test_command_without_the_key_does_not_weaken_the_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["manage.py", "clearsessions"])
     directory, plain, encrypted = str(tmp_path), ContinuousBackup("/saved"), ContinuousBackup("/saved", "/key", 90)
     record_backup(directory, plain)
-    assert isinstance(with_recorded_settings(directory, plain), UnconfirmedBackup)
+    assert with_recorded_settings(directory, plain).key_file == ""
     record_backup(directory, encrypted)
     record_backup(directory, plain)
     monkeypatch.setenv("GERAFT_BACKUP_KEEP_DAYS", "7")
-    assert with_recorded_settings(directory, plain) == UnconfirmedBackup("/saved", "/key", 90)
+    assert with_recorded_settings(directory, plain) == ContinuousBackup("/saved", "/key", 90)
 
 
-def test_record_permits_neither_deletions_nor_plain_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The site may get a key or a longer retention after a worker has read the record."""
+def test_record_permits_no_deletions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The site may get a longer retention after a worker has read the record."""
     monkeypatch.setattr("sys.argv", ["manage.py", "runserver"])
     record_backup(str(tmp_path), plain := ContinuousBackup("/saved"))
-    assert with_recorded_settings(str(tmp_path), plain) == UnconfirmedBackup("/saved", "", KEEP_DAYS_MAX)
+    assert with_recorded_settings(str(tmp_path), plain) == ContinuousBackup("/saved", "", KEEP_DAYS_MAX)
 
 
 @pytest.mark.parametrize("opener", [*URLS, open_command])

@@ -184,10 +184,11 @@ def faulty(leader: dict[str, Any], follower: dict[str, Any], backup: NamedBackup
     return [fault.about for fault in faults_in(nodes, (), backup)]
 
 
-def test_missing_backup_is_a_fault_of_the_leader_or_of_the_node_of_the_site() -> None:
+def test_missing_backup_is_a_fault_of_a_voter_or_of_the_node_of_the_site() -> None:
     makes, lacks, is_saved = {"backup_id": "b"}, {"backup_id": NO_BACKUP}, {"backup_age_seconds": 1.0}
     of_follower = NamedBackup("b", "n2")
-    assert faulty(lacks, lacks) == faulty(makes, lacks) == faulty(makes, makes, of_follower) == []
+    assert faulty(lacks, lacks) == faulty(makes, {}) == faulty(makes, makes, of_follower) == []
+    assert faulty(makes, lacks) == ["n2"] and faulty(makes, lacks | {"membership": "learner"}) == []
     assert faulty(lacks, makes) == faulty(lacks, makes, of_follower) == ["n1"]
     assert faulty(makes, lacks | is_saved, of_follower) == faulty(makes, {"backup_id": "c"}, of_follower) == ["n2"]
     assert faulty({}, {}, of_follower) == ["n1", "n2"]

@@ -208,7 +208,7 @@ class Peer:
     def measurements(self) -> pb.MeasureRep:
         return pb.MeasureRep(leader_changes=1)
 
-    def status(self) -> pb.StatusRep:
+    def status(self, *, makes_read: bool = False) -> pb.StatusRep:
         return pb.StatusRep(id=self.node_id, cluster_id=self.cluster_id, role="follower", address=self.address)
 
     def _note(self, *event: str) -> None:

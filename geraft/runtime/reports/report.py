@@ -58,6 +58,9 @@ class StatusReporter:
         self._label = label
         self.run_id = uuid.uuid4().hex
         self.backup_id = ""
+        self.backup_trial_error = ""
+        self.probe_readiness: Callable[[], str] = str
+        """Makes the current read of a readiness probe, and returns why it has failed, or "". May block."""
         self.site_keys: Callable[[], tuple[str, ...]] = tuple
         self._heard_at: dict[str, float] = {}
         self.refusals: dict[str, str] = {}
@@ -179,8 +182,10 @@ class StatusReporter:
             failed_calls=failed_calls(),
         )
 
-    def status(self) -> NodeStatus:
+    def status(self, *, makes_read: bool = False) -> NodeStatus:
+        """Return the status. With makes_read, the node is ready only if a current read succeeds, which may block."""
         parts, raft = self._parts, self._parts.raft
+        read_failure = self.probe_readiness() if makes_read and not parts.readiness.not_ready_reason else ""
         peers = self._peers()
         waiting = parts.callers.waiting
         apply_error = parts.watchdog.apply_error
@@ -206,7 +211,7 @@ class StatusReporter:
         leader = raft.leadership
         if difference := leader.tally.difference if leader is not None else "":
             explanation += f"; {difference}"
-        not_ready_reason = parts.readiness.not_ready_reason
+        not_ready_reason = parts.readiness.not_ready_reason or read_failure
         if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):
             explanation += f"; is not ready: {not_ready_reason}"  # the explanation already has the other reasons
         space = parts.disk.space
@@ -269,6 +274,7 @@ class StatusReporter:
             backup_age_seconds=max(time.time() - backup.wall_us / 1e6, 0.001) if backup.wall_us else 0.0,
             backup_error=printable(backup.error),
             backup_id=self.backup_id,
+            backup_trial_error=self.backup_trial_error,
             site_keys=self.site_keys(),
             listed_ids=tuple(sorted(self._listed)),
             lists_founders=is_founded_by(parts.identity.cluster_id, self._listed, self._cluster_name),

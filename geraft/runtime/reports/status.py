@@ -263,6 +263,9 @@ class NodeStatus:
     declared_name: str = ""
     """The name that the state machine declares with the class keyword `name`. Empty if it declares none, or if the
     node's release is older than 0.8.0."""
+    backup_trial_error: str = ""
+    """Why the node could not continue the continuous backup as the leader, according to its last trial. Empty if the
+    trial has passed, if the node has no backup URL, or if its release is older than 0.8.0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

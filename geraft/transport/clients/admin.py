@@ -102,8 +102,8 @@ class AdminRpcs:
         return self._services.cluster_info().SerializeToString()
 
     def _status(self, encoded: bytes, context: Context) -> bytes:
-        wire.parse(pb.StatusReq.FromString, encoded)
-        return self._services.status().SerializeToString()
+        record = wire.parse(pb.StatusReq.FromString, encoded)
+        return self._services.status(makes_read=record.makes_read).SerializeToString()
 
     def _measure(self, encoded: bytes, context: Context) -> bytes:
         wire.parse(pb.MeasureReq.FromString, encoded)

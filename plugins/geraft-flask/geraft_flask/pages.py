@@ -100,6 +100,8 @@ def metrics() -> Response:
         from geraft_prometheus import page_of
     except ImportError:
         return current_app.response_class("this page needs the plugin geraft-prometheus\n", 501, mimetype="text/plain")
+    from geraft.doctor.page_read import status_after_read
+
     node = current_geraft.node
-    page = page_of(node.status(), node.measurements(), request.args.getlist("name[]"))
+    page = page_of(status_after_read(node), node.measurements(), request.args.getlist("name[]"))
     return current_app.response_class(page, content_type="text/plain; version=0.0.4")

@@ -90,6 +90,7 @@ def on_leader(**changes: Any) -> Pages:
 FAULTS: dict[str, tuple[int, Callable[[int], Pages]]] = {
     "GeraftClusterDown": (2, lambda _: ALL_DOWN),
     "GeraftNoLeader": (1, lambda _: {**ALL_DOWN, "n1": page(status_of("n1", leader=""))}),
+    "GeraftNotReady": (2, lambda _: on_leader(not_ready_reason="entries are not being committed")),
     "GeraftAppFailing": (2, lambda _: on_leader(apply_error="OSError")),
     "GeraftElections": (1, lambda _: {"n1": page(status_of("n1"), leader_silent=4)}),
     "GeraftPeerLags": (6, lambda _: {"n1": page(with_peer(status_of("n1"), "n3", match_index=1))}),
@@ -101,6 +102,7 @@ FAULTS: dict[str, tuple[int, Callable[[int], Pages]]] = {
     # The figure returns to 0 whenever the node has freed outdated data.
     "GeraftNoRoomToCatchUp": (6, lambda minute: on_leader(disk_missing_bytes=1_000_000 * (minute == 1))),
     "GeraftBackupBehind": (6, lambda minute: on_leader(backup_age_seconds=42.0 + 60 * minute)),
+    "GeraftBackupAtRisk": (6, lambda _: {"n3": page(status_of("n3", backup_trial_error="another key"))}),
     "GeraftHubStalls": (1, lambda _: on_leader(hub_stalls=6)),
     "GeraftSnapshotsFailing": (11, lambda _: on_leader(snapshot_error="OSError")),
 }
@@ -135,6 +137,27 @@ def test_backup_with_an_error_fires_whatever_its_age() -> None:
     timeline = Timeline()
     failing = on_leader(backup_error="access denied", backup_age_seconds=0.0)
     timeline.scrape({**pages_of(), **failing}, minutes=6, firing=[Alert("GeraftBackupBehind", "shop")])
+    timeline.check()
+
+
+def test_unready_followers_fire_only_if_no_majority_is_left() -> None:
+    unready = {id: page(status_of(id, not_ready_reason="this node fetches a snapshot")) for id in IDS[1:]}
+    one_down = {"n1": page(with_peer(status_of("n1"), "n2", connected=False)), "n2": None}
+    timeline, firing = Timeline(), [Alert("GeraftNotReady", "shop")]
+    timeline.scrape({**pages_of(), "n3": unready["n3"]}, minutes=10)
+    timeline.scrape({**pages_of(), **unready}, minutes=2, firing=firing)
+    timeline.scrape(pages_of(), minutes=1)
+    timeline.scrape({**unready, **one_down}, minutes=2, firing=firing)
+    timeline.check()
+
+
+def test_missing_backup_url_fires_only_for_a_voter_beside_a_node_with_one() -> None:
+    without = {id: page(status_of(id, backup_id="none")) for id in IDS}
+    with_url = {id: page(status_of(id, backup_id="place")) for id in IDS}
+    timeline = Timeline()
+    timeline.scrape(without, minutes=6)
+    timeline.scrape({**with_url, "n4": page(status_of("n4", backup_id="none", learners=["n4"]))}, minutes=6)
+    timeline.scrape({**with_url, "n3": without["n3"]}, minutes=6, firing=[Alert("GeraftBackupAtRisk", "shop")])
     timeline.check()
 
 

@@ -231,6 +231,7 @@ def test_metrics_in_dashboard_alerts_and_readme_exist(
         "the feed is known", lambda: scraper(registry)("geraft_feed_lag_entries", node="n1", of="node") is not None
     )
     queue_writers(with_database)
+    three["n1"]._runtime.report.backup_id = "a place"  # as geraft.open sets it
     names, asked = names_that_exist(registry), set()
     dashboard = json.loads((PLUGIN / "dashboard.json").read_text())
     panels = [panel for panel in dashboard["panels"] if panel["type"] != "row"]
