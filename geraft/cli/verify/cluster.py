@@ -6,9 +6,9 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from geraft.admin.picture import leader_of
+from geraft.backups.settings import BACKUP_SECONDS_MAX
 from geraft.cli.status import collect_statuses
 from geraft.cli.verify.rehearsal import Rehearsal
-from geraft.doctor.faults import BACKUP_SECONDS_MAX
 from geraft.errors import GeraftError
 from geraft.feeds.marks import BACKUP_FEED
 
