@@ -11,24 +11,32 @@ import tarfile
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import pytest
 from click.testing import CliRunner, Result
-from followed_site import Site, run
+from followed_site import Shop, Site, run
 
-from geraft import FileRepository, RaftApp, to_raft_app
+import geraft
+import geraft.sql
+from geraft import Config, ContinuousBackup, FileRepository, RaftApp, SimpleRaftApp, sites, to_raft_app
+from geraft.admin.command import Failed
 from geraft.backups import claim, saver
 from geraft.backups.location import BackupDirectory, index_in, time_in
-from geraft.cli import main
+from geraft.cli import main, run_for_site
 from geraft.cli.times import local_time
 from geraft.cli.verify import cluster, scratch
+from geraft.client.backups import HEAD, MAGIC, SEALED
 from geraft.db import files as database_files
 from geraft.kv import KeyValueApp
+from geraft.pages.app import DatabasesApp
+from geraft.pb import geraft_pb2 as pb
+from geraft.security import at_rest
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # real nodes, which wait for their election
@@ -43,6 +51,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
     (directory := tmp_path / "temporary").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(directory))
     monkeypatch.setenv("GERAFT_SEEDS", free_addresses(1)[0])
+    monkeypatch.setattr(saver, "IDLE_SECONDS", 0.2)  # A test may wait until the Saver's own entry is saved.
     yield directory
     assert list(directory.glob("geraft-*")) == []
 
@@ -91,6 +100,7 @@ class Saved(NamedTuple):
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Saved:
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(saver, "IDLE_SECONDS", 0.2)
         patch.setattr(saver, "SEGMENTS_PER_RUN", 3)
         patch.setattr(saver, "FULL_AFTER_RUNS", 1000)
         site = Site(tmp_path_factory.mktemp("saved"), stack)
@@ -236,6 +246,20 @@ def test_site_verifies_its_retained_period(saved: Saved, tmp_path: Path, monkeyp
     assert len(verify(*APP, "--keep-days", 1)["faults"]) == 1
 
 
+def test_site_fails_if_its_url_holds_the_backup_of_another_cluster(
+    saved: Saved, tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The plugins for Django and Flask call run_for_site."""
+    monkeypatch.delenv("GERAFT_SEEDS")
+    running = Site(tmp_path, stack)
+    assert verify(saved.bucket, *saved.options, "--seeds", running.address)["faults"] == []
+    backup = ContinuousBackup(str(saved.bucket), str(saved.key_file))
+    site = sites.Site(str(tmp_path / "n1"), Shop, members={"n1": running.address}, backup=backup)
+    with pytest.raises(Failed, match=r"has 1 fault: the running cluster has saved nothing to its BACKUP_URL$"):
+        run_for_site(site, ["verify-backup", "--timeout", "60"], standalone_mode=False)
+    assert "database default: 8.2 kB, intact" in capsys.readouterr().out
+
+
 def test_running_cluster_shows_a_backup_that_is_behind(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,6 +352,72 @@ def test_damaged_database_is_a_fault(tmp_path: Path, stack: ExitStack, monkeypat
     assert [one.partition(":")[0] for one in report["faults"]] == ["the restored database other is damaged"]
 
 
+class Counter(SimpleRaftApp):
+    step = 1
+    count = 0
+
+    def process_read(self, request: bytes) -> bytes:
+        return self.snapshot()
+
+    def process_write(self, request: bytes, entry_index: int) -> bytes:
+        self.count += self.step
+        return b""
+
+    def snapshot(self) -> bytes:
+        return b"count %d" % self.count
+
+    def restore(self, snapshot: bytes | None) -> None:
+        self.count = int(snapshot.split()[1]) if snapshot else 0
+
+    def state_hash(self, entry_index: int, anew: bool) -> bytes:
+        return self.snapshot()
+
+
+def test_state_that_differs_from_the_hashes_in_the_log_is_a_fault(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members, config = {"n1": free_addresses(1)[0]}, Config(state_check_entries=2)
+    backup = ContinuousBackup(str(tmp_path / "bucket"), segment_seconds=0.05)
+    with geraft.open(tmp_path / "n1", Counter, id="n1", members=members, config=config, backup=backup) as node:
+
+        def add_and_ask(index: int) -> bool:
+            node.apply(b"add")
+            return any(feed.index >= index for feed in node.status().feeds)
+
+        for _ in range(10):
+            wait_until("it is saved", partial(add_and_ask, node.status().last_applied + 1))
+    refused = invoke(backup.url)
+    assert refused.exit_code == 2 and "name its app with --app" in refused.stderr
+    assert verify(backup.url, "--app", f"{__name__}:Counter")["faults"] == []
+    monkeypatch.setattr(Counter, "step", 2)
+    (fault,) = verify(backup.url, "--app", f"{__name__}:Counter")["faults"]
+    assert fault.startswith("the restored state differs from that of the cluster")
+
+
+def test_database_of_geraft_sql_is_checked(tmp_path: Path) -> None:
+    (address,) = free_addresses(1)
+    with geraft.open(tmp_path / "n1", geraft.sql.Database, id="n1", members={"n1": address}) as database:
+        database.execute("CREATE TABLE numbers (number)")
+        run("backup", tmp_path / "backup", "--seeds", address)
+    report = verify(tmp_path / "backup", "--app", "geraft.sql:Database")
+    assert (report["faults"], [one["name"] for one in report["databases"]]) == ([], ["main"])
+
+
+def test_full_backup_of_another_history_is_a_fault(saved: Saved) -> None:
+    """The middle backup gets another time for its last entry, as after a reset of the cluster to a disk image."""
+    keys, middle = at_rest.keys_in(saved.key_file), saved.fulls[1]
+    plain = b"".join(at_rest.unseal(iter([middle.read_bytes()]), keys, SEALED))
+    start = len(MAGIC) + HEAD.size
+    end = start + HEAD.unpack_from(plain, len(MAGIC))[0]
+    head = pb.BackupHead.FromString(plain[start:end])
+    head.snapshot.time.elapsed_us += 1
+    encoded = head.SerializeToString()
+    pieces = [MAGIC, HEAD.pack(len(encoded), crc32(encoded)), encoded, plain[end:]]
+    middle.write_bytes(b"".join(at_rest.seal(pieces, keys, SEALED)))
+    (fault,) = verify(saved.bucket, *saved.options)["faults"]
+    assert f"{middle.name} hold two histories" in fault
+
+
 def app_with_own_snapshots() -> RaftApp:
     return to_raft_app(KeyValueApp(), FileRepository(os.environ["OWN_SNAPSHOTS"]))
 
@@ -364,11 +454,12 @@ def test_backups_of_each_release_are_accepted(release: Path, tmp_path: Path) -> 
 
 
 def during_replay(monkeypatch: pytest.MonkeyPatch, act: Callable[[], object]) -> None:
-    """Call `act` within a command of the restore, which then waits for its interruption."""
-    from geraft.pages.app import DatabasesApp
+    """Call `act` within a command of the restore, which catches the first interruption and awaits the next."""
 
     def process_write(*arguments: object) -> None:
-        act()
+        with suppress(KeyboardInterrupt):
+            act()
+            wait_until("the command is interrupted", lambda: False)
         wait_until("the command is interrupted", lambda: False)
 
     monkeypatch.setattr(DatabasesApp, "process_write", process_write)
@@ -386,6 +477,19 @@ def test_sigterm_leaves_no_decrypted_data(saved: Saved, temporary: Path, monkeyp
     during_replay(monkeypatch, end)
     done = invoke(saved.bucket, *saved.options)
     assert (done.exit_code, done.stdout, done.stderr.strip(), modes) == (1, "", "geraft: interrupted", [0o700])
+
+
+def test_interruption_that_the_app_catches_is_no_fault(saved: Saved, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*arguments: object) -> None:
+        with suppress(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGINT)
+        raise ValueError
+
+    monkeypatch.setattr(scratch, "POLL_SECONDS", 600)  # The thread that repeats interruptions sleeps.
+    monkeypatch.setattr(scratch, "REPEAT_SECONDS", 600)
+    monkeypatch.setattr(DatabasesApp, "process_write", fail)
+    done = invoke(saved.bucket, *saved.options)
+    assert (done.exit_code, done.stdout, done.stderr.strip()) == (1, "", "geraft: interrupted")
 
 
 def test_restore_stops_at_the_reserve_of_the_disk(saved: Saved, monkeypatch: pytest.MonkeyPatch) -> None:

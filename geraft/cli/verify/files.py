@@ -10,7 +10,8 @@ Memory holds the listing of one run and one group of segments, as in a restore.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections import deque
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -199,7 +200,9 @@ class _SegmentCheck:
         with progress_bar("verifying segments", max(last.last_index - self._begin_index, 0) if last else 0) as show:
             for run in runs:
                 listed = self._place.segments(self._history, run)
-                self._check_run([one for one in listed if one.last_index > self._begin_index], show)
+                for group in in_groups(one for one in listed if one.last_index > self._begin_index):
+                    self._check_group(group)
+                    show(self._listed_index - self._begin_index)
 
     def period_after(self, full: _Full) -> Period:
         """Return the moments that a restore reaches from this full backup."""
@@ -210,27 +213,25 @@ class _SegmentCheck:
                 return Period(first, max(first, stretch.last.at), full.history)
         return Period(first, first, full.history)
 
-    def _check_run(self, segments: Iterable[Segment], show: Callable[[int], None]) -> None:
-        for group in in_groups(segments):
-            threads = ThreadPoolExecutor(FETCHES)
-            try:
-                reads = [threads.submit(self._place.read, segment) for segment in group]
-                listed: list[Segment] | None = None
-                for segment, read in zip(group, reads, strict=True):
-                    self._check_name(segment)
-                    try:
-                        stored = read.result()
-                    except StorageError as error:
-                        listed = self._place.segments(self._history, segment.run) if listed is None else listed
-                        self._unreadable_count += segment in listed
-                        if self._unreadable_count > UNREADABLE_MAX:
-                            raise
-                        self._add_faulty(segment, str(error) if segment in listed else "it is missing")
-                    else:
-                        self._check_content(segment, stored)
-            finally:
-                threads.shutdown(cancel_futures=True)
-            show(self._listed_index - self._begin_index)
+    def _check_group(self, group: list[Segment]) -> None:
+        threads = ThreadPoolExecutor(FETCHES)
+        try:
+            reads = deque(threads.submit(self._place.read, segment) for segment in group)
+            listed: list[Segment] | None = None
+            for segment in group:
+                self._check_name(segment)
+                try:
+                    stored = reads.popleft().result()
+                except StorageError as error:
+                    listed = self._place.segments(self._history, segment.run) if listed is None else listed
+                    self._unreadable_count += segment in listed
+                    if self._unreadable_count > UNREADABLE_MAX:
+                        raise
+                    self._add_faulty(segment, str(error) if segment in listed else "it is missing")
+                else:
+                    self._check_content(segment, stored)
+        finally:
+            threads.shutdown(cancel_futures=True)
 
     def _check_name(self, segment: Segment) -> None:
         """A segment must follow another one. Only a Saver that starts from a full backup leaves entries out."""

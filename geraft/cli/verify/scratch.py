@@ -20,13 +20,15 @@ from geraft.threads.native import native_lock, on_main_thread, start_native_thre
 
 PREFIX = "geraft-verify-"
 POLL_SECONDS = 0.01
+REPEAT_SECONDS = 0.1
+"""Interval at which an interruption is repeated until the block ends, because the app's code may catch it."""
 MARGIN_BYTES = 32 * 2**20
 """The rehearsal stops this far above the reserve, because it continues to write until the next measurement."""
 ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Scratch(NamedTuple):
-    """check: a function that repeats an interruption. A replay turns an interruption into an error of the app."""
+    """check: a function that repeats an interruption at once, so that one which the app has caught causes no fault."""
 
     path: Path
     check: Callable[[], None]
@@ -80,6 +82,7 @@ class _DiskWatch:
         self._directory = directory
         self._reserve_bytes = _reserve_of_site(directory)
         self._may_interrupt = True
+        self._is_interrupted = False
         self.shortage: DiskSpace | None = None
 
     def has_room(self) -> bool:
@@ -90,7 +93,7 @@ class _DiskWatch:
 
     @contextmanager
     def interrupting(self) -> Iterator[None]:
-        """Raise KeyboardInterrupt in the block at a shortage or an ending signal. The cleanup is not interrupted."""
+        """Raise KeyboardInterrupt in the block at a shortage or an ending signal, until the block ends."""
         if not on_main_thread():  # Only the main thread can handle signals.
             yield
             return
@@ -98,11 +101,11 @@ class _DiskWatch:
 
         def watch() -> None:
             try:
-                while not running.acquire(timeout=POLL_SECONDS):
+                while not running.acquire(timeout=REPEAT_SECONDS if self._is_interrupted else POLL_SECONDS):
                     with suppress(OSError):
-                        if not self.has_room():
+                        if self._is_interrupted or not self.has_room():
+                            self._is_interrupted = True
                             _thread.interrupt_main(signal.SIGTERM)
-                            return
             finally:
                 watching.release()
 
@@ -121,12 +124,12 @@ class _DiskWatch:
                 self._may_interrupt = False
 
     def repeat_interruption(self) -> None:
-        if not self._may_interrupt:
+        if self._is_interrupted:
             raise KeyboardInterrupt
 
     def _interrupt(self, number: int, frame: object) -> None:
         if self._may_interrupt:
-            self._may_interrupt = False
+            self._is_interrupted = True
             raise KeyboardInterrupt
 
 
