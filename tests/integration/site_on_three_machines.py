@@ -67,8 +67,9 @@ urlpatterns = [path("write/<int:number>", write), path("notes", notes), path("vo
 class Site:
     """The machines, and visitors that write to all of them."""
 
-    def __init__(self, directory: Path, network: Namespaces) -> None:
+    def __init__(self, directory: Path, network: Namespaces, code: str = SITE) -> None:
         self.directory, self.network = directory, network
+        self.code = code
         self.variables: dict[str, str] = {}
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
         self.acknowledged: list[int] = []
@@ -78,8 +79,8 @@ class Site:
     def start(self, id: str) -> None:
         project = self.directory / id
         project.mkdir(exist_ok=True)
-        (project / "shop.py").write_text(SITE)
-        command = [sys.executable, "-m", "gunicorn", "-w", "2", "-b", self._web(id), "shop"]
+        (project / "shop.py").write_text(self.code)
+        command = [sys.executable, "-m", "gunicorn", "-w", "2", "-b", self.web_address(id), "shop"]
         with (self.directory / f"{id}.log").open("a") as log:
             self.servers[id] = subprocess.Popen(
                 [*self.network.prefix(id), *command],
@@ -100,13 +101,13 @@ class Site:
         os.killpg(server.pid, signal.SIGKILL)
         server.wait(60)
 
-    def _web(self, id: str) -> str:
+    def web_address(self, id: str) -> str:
         return self.network.address(id).replace(":7001", ":8000")
 
     def get(self, id: str, path: str) -> Any:
         """Return the answer; None unless its status is 200."""
         try:
-            status, body = ask(self._web(id), "GET", path)
+            status, body = ask(self.web_address(id), "GET", path)
         except (OSError, http.client.HTTPException):
             return None
         return json.loads(body) if status == 200 else None
