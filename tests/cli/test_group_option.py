@@ -52,7 +52,7 @@ ASKING = [
 
 
 def test_verbs_that_ask_running_nodes_are_found() -> None:
-    assert len(ASKING) == 28
+    assert len(ASKING) == 29
     assert {("kv", "put"), ("status",), ("config", "set"), ("backup",), ("timeout-now",), ("snapshot",)} < set(ASKING)
 
 
