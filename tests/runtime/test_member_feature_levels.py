@@ -140,9 +140,10 @@ def test_removed_member_does_not_hold_the_level_back() -> None:
     assert bench.proposed == [2]
 
 
-def test_new_cluster_does_not_wait_for_a_member_that_is_down() -> None:
+@pytest.mark.parametrize("third", [[], [MemberSupport("n3", 2)]], ids=["is down", "has only requested a vote"])
+def test_new_cluster_does_not_wait_for_the_third_founder(third: list[MemberSupport]) -> None:
     bench = Bench()
-    bench.hear(new("n2"))
+    bench.hear(new("n2"), *third)
     bench.levels.start_leadership()
     assert bench.proposed == [2]
 
@@ -154,6 +155,8 @@ def test_new_cluster_does_not_wait_for_a_member_that_is_down() -> None:
         ((), []),
         ((), [old("n2", 1)]),
         ((), [new("n2"), old("n3", 1)]),
+        ((), [new("n2"), old("n3", None)]),
+        ((), [new("n2"), new("n3", allowed=1)]),
         ((), [new("n2", allowed=1)]),
     ],
 )

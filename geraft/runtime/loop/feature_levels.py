@@ -144,9 +144,11 @@ class FeatureLevels:
         self.became_leader = False
         leader = self._raft.leadership
         if leader is not None and self._holds_no_writes(leader.noop_index):
-            heard = self._others & self._members.keys()
+            heard = [self._members[id] for id in self._others & self._members.keys()]
+            # A rival candidate has sent only requests, which have the level that it supports, but not its setting.
+            levels = [support.allowed or support.level or 0 for support in heard]
             birth = replace(self._applied_birth(), identity=self.draw_identity())
-            self._raise_to(self._agreed(heard | leader.elected_by - {self._raft.id}), birth.identity)
+            self._raise_to(min([self._agreed(leader.elected_by - {self._raft.id}), *levels]), birth.identity)
             if self.awaits_birth:  # this is the first identity in the log, so the birth is known before it is applied
                 self._driver.step(Born(birth=birth, index=self.raised_index))
 
