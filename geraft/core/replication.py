@@ -536,8 +536,12 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
     if acknowledged is not None:
         if raft.standing.catch_up_term != request.term:  # if we have acknowledged nothing, an append will follow
             raft.standing.catch_up_index = acknowledged.entry.index or raft.log.last_entry.index + 1
+        # A voter that was demoted while it was down is confirmed only once its log shows that. A node that is confirmed
+        # already stays so, as this heartbeat may be older than its promotion.
+        lacks_demotion = raft.id in raft.configuration.voter_ids and not acknowledged.counted
+        is_confirmed = raft.standing.is_counted or not lacks_demotion
         # This is set last, as other threads may then find us ready.
-        raft.standing.is_counted = acknowledged.store_id == raft.store_id
+        raft.standing.is_counted = is_confirmed and acknowledged.store_id == raft.store_id
     elif request.lease_seconds is None and not request.elapsed_us:
         raft.standing.is_counted = True  # a leader of a release before 0.1.0 names no stores
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):

@@ -1517,6 +1517,20 @@ MUTATIONS = (
         ("test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_known",),
     ),
     Mutation(
+        "a voter counts as confirmed although the leader has demoted it",
+        "replication.py",
+        "and not acknowledged.counted\n",
+        "and False\n",
+        ("test_rule_21_voter_that_was_demoted_while_it_was_down_is_confirmed_only_with_the_demotion",),
+    ),
+    Mutation(
+        "a late heartbeat withdraws the confirmation of a promoted store",
+        "replication.py",
+        "raft.standing.is_counted or not lacks_demotion",
+        "not lacks_demotion",
+        ("test_rule_21_heartbeat_from_before_a_promotion_leaves_the_store_confirmed",),
+    ),
+    Mutation(
         "a leader counts as confirmed before it knows what to catch up with",
         "roles.py",
         "    raft.change_role(Role.LEADER)\n",

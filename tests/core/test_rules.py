@@ -1785,6 +1785,32 @@ def test_rule_21_heartbeat_before_the_first_append_leaves_the_log_to_catch_up_wi
     assert raft.standing.catch_up_index == 1
 
 
+def test_rule_21_voter_that_was_demoted_while_it_was_down_is_confirmed_only_with_the_demotion() -> None:
+    """The leader has demoted us, as another copy of our directory had lost data. This copy lacks that entry."""
+    raft = make_raft([2, 2], Ballot(3))
+    last = raft.log.last_entry
+    heartbeat = heartbeat_with_acknowledged(last, counted=False, commit_index=last.index)
+    step(raft, heartbeat)
+    assert not raft.standing.is_counted
+    demotion = EntryBatch(
+        term=3,
+        first_index=last.index + 1,
+        kind=EntryKind.CONFIGURATION,
+        commands=(b"",),
+        configuration=dataclasses.replace(configuration("23", learners="1"), lossy_stores=("s1",)),
+    )
+    step(raft, from_peer(AppendEntries, term=3, prev=last, batches=(demotion,), commit_index=last.index + 1))
+    step(raft, heartbeat)
+    assert (raft.standing.is_counted, raft.lost_data) == (True, True)
+
+
+def test_rule_21_heartbeat_from_before_a_promotion_leaves_the_store_confirmed() -> None:
+    raft = make_raft([2, 2], Ballot(3))
+    for counted in (True, False):
+        step(raft, heartbeat_with_acknowledged(raft.log.last_entry, counted=counted))
+        assert raft.standing.is_counted
+
+
 @pytest.mark.parametrize("leads", [False, True])
 def test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_known(leads: bool) -> None:
     """Other threads ask whether the node is ready in the middle of a step, and a ready node stays caught up."""

@@ -47,7 +47,8 @@ class Machines:
 
     def found(self) -> None:
         self.start("n1", "n2", "n3")
-        self.nodes["n1"].apply(kv.put("order", b"1"), 20)
+        # A rival candidate may depose the first leader, which leaves the outcome of the write unknown.
+        wait_until("the first write succeeds", lambda: self.nodes["n1"].commit(kv.put("order", b"1"), 20))
         for node in self.nodes.values():
             wait_until("the node has the write", lambda node=node: node.read(kv.get("order"), consistency="stale"))
         self.wait_until_ready()
@@ -148,6 +149,8 @@ def test_rule_21_older_image_of_a_follower_is_not_ready_until_it_has_joined_agai
 ) -> None:
     machines.found()
     machines.nodes["n1"].transfer_leadership("n1", 20)
+    raft = machines.nodes["n1"].raft_node._runtime.parts.raft
+    wait_until("the cluster has its birth, and so can record a store that lost data", lambda: raft.configuration.birth)
     machines.stop("n3")
     machines.copy("n3", "image")
     machines.start("n3")
@@ -160,6 +163,7 @@ def test_rule_21_older_image_of_a_follower_is_not_ready_until_it_has_joined_agai
         machines.start("n3", members=None)
         wait_until("n3 stops", lambda: not machines.nodes["n3"].running)
         machines.stop("n3")
+        machines.nodes["n1"].commit(kv.put("last", b"1"), 20)  # n3 may stop before its demotion is committed
         machines.copy("volume", "n3")
     machines.start("n3")
     machines.wait_until_ready()
