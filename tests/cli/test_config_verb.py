@@ -18,8 +18,7 @@ def test_config_set_changes_all_members_without_an_election(cluster: LocalCluste
     seeds = ("--seeds", cluster.members["n2"], "--timeout", "20")
     assert run_here("kv", "put", "a", "b", *seeds).returncode == 0
     with Client(cluster.addresses, timeout_seconds=20) as client:
-        wait_until("a leader is known", lambda: client.cluster_info().leader_id)
-        before = client.cluster_info()
+        before = wait_until("a leader is known", lambda: (info := client.cluster_info()).leader_id and info)
         leader = before.leader_id
         rarer = run_here("config", "set", "heartbeat_interval_seconds=0.3", "election_timeout_seconds=3", *seeds)
         assert rarer.returncode == 0, rarer.stderr

@@ -217,7 +217,8 @@ def test_shared_feed_continues_on_other_nodes_and_clients() -> None:
             assert [(feed.name, feed.node_id) for feed in feeds] == [("shared", ""), ("shared", "n3")]
             client.drop_feed("shared")
             client.drop_feed("shared", store_id=feeds[1].store_id)
-            assert client.status(client.cluster_info().leader_address).feeds == ()
+            leader_address = wait_until("a leader is known", lambda: client.cluster_info().leader_address)
+            assert client.status(leader_address).feeds == ()
 
 
 def test_each_group_of_a_host_has_its_own_feeds() -> None:

@@ -132,7 +132,7 @@ def test_next_leader_continues_at_the_stored_position(receiver: Receiver) -> Non
             nodes[number % 3].apply(word, timeout_seconds=30.0)
             if number % 10 == 9:
                 wait_until("it has come", lambda word=word: word in receiver.commands)
-                leader = next(node for node in nodes if node.status().role == "leader")
+                leader, *_ = wait_until("a node leads", lambda: [one for one in nodes if one.status().role == "leader"])
                 leader.transfer_leadership(timeout_seconds=30.0)
         wait_until("all have come", lambda: set(sent) <= set(receiver.commands))
         assert list(dict.fromkeys(receiver.commands)) == sent, "none is missing or too early; some may come again"

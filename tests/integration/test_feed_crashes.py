@@ -72,7 +72,7 @@ def test_feed_delivers_every_command_while_processes_are_killed(tmp_path: Path) 
             feed_on()
         known = len(fed())
         wait_until("the feed continues after the kill of its node's process", lambda: len(fed()) > known, 90.0)
-        leader = client.cluster_info().leader_id
+        leader = client.wait_for_leader(60.0)
         if leader != "n1":
             writers[ids.index(leader)].kill()
         known = len(fed())

@@ -70,7 +70,7 @@ def test_snapshot_of_one_gibibyte_needs_under_100_mib_of_memory_per_node(tmp_pat
             return all(client.status(addresses[id]).log_base_index > 1 for id in ("n1", "n2"))
 
         wait_until("both to have a snapshot", snapshots_recorded, 120)
-        leader = client.status().leader_id
+        leader = client.wait_for_leader(120)
         sender = {"n1": one, "n2": two}[leader]
         written = 0
         slowest = 0.0

@@ -222,7 +222,8 @@ def test_backup_is_complete_when_the_followers_stop_just_after_the_leader(
     assert machines[0].manage(release, "migrate", "auth").returncode == 0
     with Client(machines[0].address) as client:
         wait_until("the backup runs", lambda: client.status().backup_age_seconds, 90)
-        leader, *followers = sorted(machines, key=lambda one: one.id != client.status().leader_id)
+        leader_id = client.wait_for_leader(90)
+    leader, *followers = sorted(machines, key=lambda one: one.id != leader_id)
     (release / "sitecustomize.py").write_text(SLOW_START_OF_BACKUP)
     leader.stop()
     assert followers[0].get("/add/last")

@@ -98,11 +98,11 @@ def test_structures_stay_correct_while_owners_are_killed(tmp_path: Path, kills: 
             start(id)
         for _ in range(kills):
             wait_until_all_call()
-            leader = client.cluster_info().leader_id
+            leader = client.wait_for_leader(60.0)
             try:
                 pid = client.status(members[leader]).process_id
-            except (GeraftError, KeyError):
-                continue  # there is no leader at present
+            except GeraftError:
+                continue  # a follower has named the leader that was killed last
             (owner,) = (one for one in processes if one.pid == pid)
             owner.kill()
             owner.wait(30)

@@ -63,7 +63,7 @@ def test_earlier_member_gets_no_entries_of_a_higher_level_until_its_upgrade(
         upgrade.nodes["n3"].start(upgrade.old)
 
         def refusals() -> list[str]:
-            leader = client.status(upgrade.members[client.cluster_info().leader_id])
+            leader = client.status(upgrade.members[client.wait_for_leader(60.0)])
             return [peer.refusal for peer in leader.peers if peer.refusal]
 
         (refusal,) = wait_until("the leader excludes n3", refusals)

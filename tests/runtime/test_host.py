@@ -522,7 +522,8 @@ def test_times_too_short_for_keepalives_keep_a_group_awake() -> None:
             for id, host in made.items()
         ]
         nodes[0].apply(b"x", timeout_seconds=20)
-        wait_for_heartbeats(next(node for node in nodes if node.status().role == "leader"), 20)
+        leader, *_ = wait_until(lambda: [node for node in nodes if node.status().role == "leader"])
+        wait_for_heartbeats(leader, 20)
         assert not any("is quiescent" in node.status().explanation for node in nodes)
     finally:
         for host in made.values():
