@@ -327,6 +327,7 @@ def test_gaps_after_an_outage_a_new_key_and_a_restore_are_no_faults(
     monkeypatch.setattr(cluster, "BACKUP_SECONDS_MAX", 3600.0)
     report = verify(*options, "--seeds", site.address, "--timeout", 60)
     assert (report["faults"], report["cluster"]) == ([], "the backup is up to date")
+    assert report["oldest"] < report["encrypted_from"] < report["newest"]
     gaps = [[datetime.fromisoformat(gap[end]) for end in ("after", "before")] for gap in report["gaps"]]
     assert [after < at < before for (after, before), at in zip(gaps, unsaved, strict=True)] == 3 * [True]
 
@@ -388,9 +389,9 @@ def test_state_that_differs_from_the_hashes_in_the_log_is_a_fault(
             wait_until("it is saved", partial(add_and_ask, node.status().last_applied + 1))
     refused = invoke(backup.url)
     assert refused.exit_code == 2 and "name its app with --app" in refused.stderr
-    assert verify(backup.url, "--app", f"{__name__}:Counter")["faults"] == []
+    assert verify(backup.url, "--app", f"{__name__}:Counter", "--app-is-isolated")["faults"] == []
     monkeypatch.setattr(Counter, "step", 2)
-    (fault,) = verify(backup.url, "--app", f"{__name__}:Counter")["faults"]
+    (fault,) = verify(backup.url, "--app", f"{__name__}:Counter", "--app-is-isolated")["faults"]
     assert fault.startswith("the restored state differs from that of the cluster")
 
 
@@ -428,10 +429,21 @@ def unpack(release: Path, directory: Path) -> None:
         archive.extractall(directory, [one for one in archive if "backup" in one.name])
 
 
+def app_on_the_files_of_a_node() -> None:
+    raise AssertionError("the factory alone may change the node's files")
+
+
+@pytest.mark.parametrize("name", ["Counter", "app_on_the_files_of_a_node"])
+def test_state_machine_of_a_user_runs_only_if_it_is_declared_as_isolated(name: str, tmp_path: Path) -> None:
+    unpack(STORES / "a900b93.tar.xz", tmp_path)
+    refused = invoke(tmp_path / "cluster" / "backup", "--app", f"{__name__}:{name}")
+    assert refused.exit_code == 2 and "add --app-is-isolated" in refused.stderr
+
+
 def test_snapshots_of_a_node_are_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     unpack(STORES / "a900b93.tar.xz", tmp_path)
     monkeypatch.setenv("OWN_SNAPSHOTS", str(tmp_path / "snapshots"))
-    options = tmp_path / "cluster" / "backup", "--app", f"{__name__}:app_with_own_snapshots"
+    options = tmp_path / "cluster" / "backup", "--app", f"{__name__}:app_with_own_snapshots", "--app-is-isolated"
     index = verify(*options)["restored"]["last_index"]
     repository = FileRepository(tmp_path / "snapshots")
     assert repository.indexes() == []

@@ -48,7 +48,12 @@ ATTEMPTS = 3
     "factory",
     type=AppFactoryParam(),
     default=None,
-    help="The app, as for geraft serve.  [default: the key-value store or Structures; for a site, its class]",
+    help="The app or class.  [default: the key-value store or Structures; for a site, its class]",
+)
+@click.option(
+    "--app-is-isolated",
+    is_flag=True,
+    help="Confirm that --app keeps its state only in memory, or in new files from the module tempfile.",
 )
 @click.option(
     "--keep-days",
@@ -64,6 +69,7 @@ def verify_backup(
     source: str,
     key_file: Path | None,
     factory: Callable[[], Any] | None,
+    app_is_isolated: bool,
     keep_days: float | None,
     seeds: tuple[str, ...],
     group: str,
@@ -80,7 +86,8 @@ def verify_backup(
     A gap is a fault if saved files are missing or damaged, but not if the writes were never saved. No cluster needs to
     run. If its leader answers, a continuous backup that is more than a minute behind is a fault too.
 
-    If the app stores files by itself, the factory of --app must create it with new, empty storage.
+    The command loads the backup into the app, which overwrites any storage that the app shares with a node. So --app
+    needs --app-is-isolated, unless it names the class of a replicated object or of one of geraft's own apps.
 
     \b
     Example
@@ -90,6 +97,12 @@ def verify_backup(
     """
     if keep_days is not None and not 0 < keep_days <= KEEP_DAYS_MAX:
         raise click.UsageError(f"--keep-days must be above 0 and at most {KEEP_DAYS_MAX}, not {keep_days:g}")
+    if typed_app_name() and not (app_is_isolated or _has_no_own_storage(factory)):
+        raise click.UsageError(
+            f"the rehearsal would overwrite any files or databases that {typed_app_name()} shares with a node. If the"
+            " app keeps its state only in memory, add --app-is-isolated. Otherwise also name a factory that puts the"
+            " app's files into tempfile.mkdtemp()"
+        )
     next(encrypt_backup(iter(()), key_file), b"")  # An invalid key file is no fault of the backup.
     site = current_site()
     site_backup = site.backup if site is not None and site.backup and site.backup.url == source else None
@@ -128,6 +141,15 @@ def verify_backup(
         click.echo("\n".join(map(one_line, report.lines())))
     if report.faults:
         raise Failed(f"{report.source} has {counted(len(report.faults), 'fault')}: {report.faults[0]}")
+
+
+def _has_no_own_storage(factory: object) -> bool:
+    """Return whether the factory is a class for whose state geraft chooses the place."""
+    from geraft.objects import ReplicatedObject
+
+    if not isinstance(factory, type):
+        return False
+    return factory.__module__.startswith("geraft.") or issubclass(factory, ReplicatedObject)
 
 
 def _rehearse_newest(place: BackupDirectory | None, scratch: Scratch, attempt: Callable[[], Rehearsal]) -> Rehearsal:

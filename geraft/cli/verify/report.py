@@ -64,6 +64,7 @@ class Report:
             "newest": local_time(spans[-1][1]) if spans else None,
             "age_seconds": _age_of(spans).total_seconds() if spans else None,
             "gaps": [{"after": local_time(after), "before": local_time(before)} for after, before in _gaps(spans)],
+            "encrypted_from": local_time(files.encrypted_from) if files and files.encrypted_from else None,
             "restored": restored and {"at": local_time(restored.at), "last_index": restored.last_index},
             "databases": [one._asdict() for one in restored.databases] if restored else [],
             "verified": files
