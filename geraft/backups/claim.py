@@ -61,13 +61,18 @@ class Claim:
         name = self.newest_of(self._place.names(datetime.now(UTC)))
         return name if name and self.history_of(name) else ""
 
+    def find_encrypted(self) -> str:
+        """Return the newest full backup if it is encrypted; otherwise ""."""
+        names = self._place.names(datetime.now(UTC))
+        return names[-1] if names and self._read_head(names[-1])[1] else ""
+
     def check_key(self) -> None:
         """Raise if the writer has no key, and the newest full backup is encrypted."""
-        names = [] if self._key_file else self._place.names(datetime.now(UTC))
-        if names and self._read_head(names[-1])[1]:
+        if not self._key_file and (name := self.find_encrypted()):
             raise ConfigError(
-                f"the backup in {self._place.url} is encrypted, but this process has no key: set BACKUP_KEY_FILE, or"
-                " pass --key-file. To turn encryption off, choose another URL"
+                f"the newest full backup {self._place.url}/{name} is encrypted, but this process has no key: set"
+                " BACKUP_KEY_FILE, or pass --key-file. To turn encryption off, choose another URL. If only that file is"
+                " encrypted, move it away"
             )
 
     def check_free(self) -> None:

@@ -22,6 +22,12 @@ from geraft.storage.file_systems import (
 )
 
 PIECE_BYTES = 4 * 2**20
+PRECISE_PROTOCOLS = frozenset({"s3", "s3a", "sftp", "ssh", "file"})
+"""The protocols whose file systems are known to raise PermissionError if they deny access."""
+
+
+class TransferDenied(StorageFailed):
+    """The file system has denied access."""
 
 
 class Transfers:
@@ -29,11 +35,13 @@ class Transfers:
 
     Raises ConfigError for the URL, and StorageFailed for errors of its file system.
     url: the URL without its secrets, for messages.
+    tells_denials_apart: whether each denial of access raises TransferDenied.
     """
 
     def __init__(self, url: str) -> None:
         self.url = without_secrets(url.rstrip("/"))
         self._secret_url = url
+        self.tells_denials_apart = "://" not in url or url.partition("://")[0] in PRECISE_PROTOCOLS
         self._connections = Connections(url)
         # This checks the URL. A server that is away may be back for the first transfer.
         with contextlib.suppress(StorageFailed), self._explaining_errors("reached"):
@@ -130,7 +138,8 @@ class Transfers:
             raise
         except Exception as error:
             reason = scrubbed(str(error), self._secret_url) or type(error).__name__
-            raise_from(StorageFailed(f"{self.url} can't be {action}: {reason}"), error, self._secret_url)
+            kind = TransferDenied if isinstance(error, PermissionError) else StorageFailed
+            raise_from(kind(f"{self.url} can't be {action}: {reason}"), error, self._secret_url)
 
 
 def _list_locally(path: str) -> dict[str, int]:

@@ -166,10 +166,15 @@ def backup(
 
     def upload(made: Backup, head: bytes) -> str:
         with suppress(StorageFailed):  # the credentials may allow only uploads
-            if place.owner() not in ("", history_in([head])):  # a restore would ignore this backup
+            if (owner := place.owner()) not in ("", history_in([head])):  # a restore would ignore this backup
                 raise Failed(f"{place.url} holds the continuous backup of another cluster: choose another URL")
-        with suppress(StorageFailed):
+            if owner and key_file and not Claim(place, owner, "").find_encrypted():
+                click.echo(f"warning: a continuous backup in {place.url} now needs this key too, or stops", err=True)
+        try:
             Claim(place, "", str(key_file or "")).check_key()
+        except StorageFailed as error:
+            if not place.may_be_denial(error):
+                raise
         return place.put(encrypt_backup(chain([head], made.pieces), key_file), made.written_at, made.last_index)
 
     def put() -> None:

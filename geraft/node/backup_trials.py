@@ -77,8 +77,10 @@ class BackupTrials:
             has_failed = bool(self._trial_error)
         except OSError as error:
             has_failed = True
-            if self._failing_since:  # A single process may have got the signal that stops the site.
-                self._trial_error = f"the process of the backup does not start: {error}"
+            # One process may get the signal that stops the site, or wait for a request that a past outage has lost.
+            if self._failing_since:
+                is_late = isinstance(error, TimeoutError)
+                self._trial_error = str(error) if is_late else f"the process of the backup does not start: {error}"
         now = monotonic()
         if has_failed:
             self._failing_since = self._failing_since or now
@@ -95,7 +97,10 @@ class BackupTrials:
             log.info("%s can continue the backup again", self._node.id)
 
     def _run_process(self, history: str, saved_index: int) -> str:
-        """Block for one trial, and return why it has failed. Return "" if it has passed, or if the node has stopped."""
+        """Block for one trial, and return why it has failed. Return "" if it has passed, or if the node has stopped.
+
+        Raises OSError if the process gives no result.
+        """
         deadline, output = monotonic() + TRIAL_SECONDS, b""
         ours, theirs = _socket.socketpair()  # which gevent does not patch
         with closing(ours):
@@ -107,7 +112,7 @@ class BackupTrials:
                 ours.settimeout(WATCH_SECONDS)
                 while self._node.running:
                     if monotonic() > deadline:
-                        return f"a saved file has not arrived within {TRIAL_SECONDS:g} s"
+                        raise TimeoutError(f"a saved file has not arrived within {TRIAL_SECONDS:g} s")
                     with suppress(TimeoutError):
                         output += (more := ours.recv(65536))
                         if not more or output.count(RESULT_SEPARATOR) == 2:

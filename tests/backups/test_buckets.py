@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import secrets
@@ -21,7 +22,7 @@ from click.testing import CliRunner
 from followed_site import Site
 
 from geraft import FsspecRepository
-from geraft.backups import claim, saver
+from geraft.backups import claim, saver, transfers
 from geraft.backups.location import BackupDirectory
 from geraft.backups.settings import BACKUP_SECONDS_MAX, ContinuousBackup
 from geraft.cli import main
@@ -146,6 +147,18 @@ def test_single_backup_needs_no_right_to_read(url: str, bucket: StrictBucket, si
     assert CliRunner().invoke(main, ["backup", url, "--seeds", site.address]).exit_code == 0
     bucket.denied.clear()
     assert len(BackupDirectory(url).names(NOW)) == 2
+
+
+def test_rule_47_failing_read_is_no_reason_to_skip_the_test_for_encryption(
+    url: str, site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (key := site.directory / "key").write_text("a" * 64)
+    assert CliRunner().invoke(main, ["backup", url, "--key-file", str(key), "--seeds", site.address]).exit_code == 0
+    site.add(0)
+    monkeypatch.setattr(transfers, "_read_range", Mock(side_effect=OSError(errno.EBUSY, "Service Unavailable")))
+    done = CliRunner().invoke(main, ["backup", url, "--seeds", site.address])
+    assert done.exit_code == 1 and "Service Unavailable" in done.output
+    assert len(BackupDirectory(url).names(NOW)) == 1
 
 
 def test_old_s3fs_writes_the_backup_and_names_the_extra(url: str, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

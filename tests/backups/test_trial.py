@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from followed_site import Site, run
 
 import geraft
@@ -20,6 +21,7 @@ from geraft import ContinuousBackup
 from geraft.backups import saver, trial
 from geraft.backups.location import BackupDirectory
 from geraft.backups.trial import SavedEntry, why_trial_fails
+from geraft.cli import main
 from geraft.doctor.faults import faults_in
 from geraft.errors import ConfigError, StorageFailed
 from geraft.node import backup_trials
@@ -90,6 +92,14 @@ def test_trial_outlasts_a_short_outage_of_the_place(site: Site, monkeypatch: pyt
         failures = ["away"] * 5
         monkeypatch.setattr(trial, "UNREACHABLE_SECONDS", seconds)
         assert why_trial_fails(settings, saved) == result
+
+
+def test_encrypted_backup_beside_an_unencrypted_continuous_one_gets_a_warning(site: Site, key: str) -> None:
+    site.follow()
+    saved_entry(site)
+    command = ["backup", f"file://{site.bucket}", "--key-file", key, "--seeds", site.address]
+    assert "needs this key too" in CliRunner().invoke(main, command).stderr
+    assert CliRunner().invoke(main, command).stderr == ""
 
 
 def test_trial_is_repeated_without_a_change_of_the_leader(
