@@ -121,7 +121,7 @@ def test_concurrent_probes_share_one_status_and_ask_only_their_own_node(
     node = banks[1].node
     route, flight, status = node._slot().route, _Probes.of(node)._flight, node.status()
 
-    def answer_late(timeout_seconds: float) -> Any:
+    def answer_late(timeout_seconds: float, makes_read: bool) -> Any:
         wait_until("the other probes wait", lambda: len(flight._flight.waiters) == 2)
         return status
 

@@ -114,7 +114,7 @@ class Answering:
     def __init__(self, *answers: GeraftError) -> None:
         self.answers = list(answers)
 
-    def status(self, address: str, timeout_seconds: float) -> Any:
+    def status(self, address: str, timeout_seconds: float, makes_read: bool) -> Any:
         raise self.answers.pop(0)
 
 
