@@ -47,7 +47,7 @@ def held(node: Peer, monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Even
     """Delays the node's status until the event is set."""
     released, status = threading.Event(), node.status()
 
-    def late_status(makes_read: bool) -> pb.StatusRep:
+    def late_status(makes_read: bool = False) -> pb.StatusRep:
         wait_until(released.is_set)  # in a patched process, an event can't wake another hub
         return status
 
