@@ -36,6 +36,9 @@ class NodeMethods(ClusterMethods):
         The app copies its state (copy_snapshot), or builds the snapshot from the log (fold_snapshot). If the app's
         state differs from the state of the majority, the node gets a snapshot from the leader instead.
 
+        The snapshot has the entries that the node has applied. On a follower, they may lack a write that has just
+        returned, so call wait_until_applied first if the snapshot must contain that write.
+
         Blocks until the snapshot is stored durably. If nothing was applied since the newest snapshot, returns the index
         of that snapshot; 0 if nothing was ever applied. Raises SnapshotFailed if the app could not make one, and
         OutcomeUnknown after the timeout.

@@ -106,6 +106,7 @@ class Site:
         for number in range(3):
             self.put(number)
             for node in others:
+                node.wait_until_applied(node.read_index())  # A follower may not have applied the write yet.
                 node.take_snapshot()
         wait_until("the logs are cut", lambda: all(node.status().log_base_index >= index for node in others))
 

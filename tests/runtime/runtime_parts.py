@@ -51,6 +51,13 @@ def wait_until_log_is_idle(leader: RaftNode) -> None:
     wait_until(is_idle)
 
 
+def take_snapshots(*nodes: Any) -> None:
+    """Make a snapshot with all answered writes on each node. A follower may not have applied the last of them yet."""
+    for node in nodes:
+        node.wait_until_applied(node.read_index(), cluster.WAIT_SECONDS)
+        node.take_snapshot()
+
+
 def wait_for_heartbeats(leader: RaftNode, count: int) -> None:
     """Wait until the leader has begun so many more rounds of heartbeats. Its timers have run in each of them."""
     leadership = leader._runtime.parts.raft.leadership

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
-from runtime_parts import QUICK, wait_until
+from runtime_parts import QUICK, take_snapshots, wait_until
 
 from geraft import Client, MemoryRepository, MemoryStorage, RaftNode, Refused, SimpleRaftApp, signals, to_raft_app
 from geraft.common.read_deadline import start_deadline
@@ -72,9 +72,7 @@ def cluster() -> Iterator[Cluster]:
     session = others[0].session()
     for _ in range(3):
         session.apply(b"")
-        for node in others:
-            node.read(b"")
-            node.take_snapshot()
+        take_snapshots(*others)
     wait_until_idle(*others)
     yield cluster
     for node in cluster.nodes:

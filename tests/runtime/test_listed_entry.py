@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from listed_nodes import SECRET, Machines
-from runtime_parts import QUICK, wait_for_heartbeats, wait_until
+from runtime_parts import QUICK, take_snapshots, wait_for_heartbeats, wait_until
 
 from geraft import FileRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
 from geraft.core.entries import Ballot
@@ -167,8 +167,7 @@ def test_voter_that_restarts_before_its_first_entry_fetches_a_snapshot(make: Cal
     machines.start("n1", "n2", config=config)
     for _ in range(3):
         machines.write("n1")
-        for node in machines.nodes.values():
-            node.take_snapshot()
+        take_snapshots(*machines.nodes.values())
     wait_until(lambda: all(node.status().log_base_index for node in machines.nodes.values()))
     storage = SqliteStorage(machines.directory / "n3" / "log.db")
     storage.open()

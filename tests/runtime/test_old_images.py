@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from opened_nodes import OpenedNodes
-from runtime_parts import QUICK
+from runtime_parts import QUICK, take_snapshots
 
 import geraft
 import geraft.db
@@ -71,8 +71,7 @@ def test_rule_39_node_with_the_last_copy_stops_and_can_be_recovered(
     if is_cut:
         for _ in range(2):
             order(nodes, "new", 1)
-            for store in nodes.running.values():
-                store.node.take_snapshot()
+            take_snapshots(*(store.node for store in nodes.running.values()))
         wait_until("the logs are cut", lambda: all(raft.log.base.index > 20 for raft in cores(nodes)))
         nodes.stop("n2", "n3")
         nodes.start("n2", "n3")

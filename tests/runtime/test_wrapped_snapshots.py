@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from own_apps import CopyingWrapper, Directory, HidingWrapper, Orders, PooledWrapper, Wrapper, in_another_thread
-from runtime_parts import QUICK, wait_until
+from runtime_parts import QUICK, take_snapshots, wait_until
 
 from geraft import FileRepository, MakeSnapshot, MemoryRepository, RaftApp, RaftNode, SqliteStorage, to_raft_app
 from geraft.errors import SnapshotFailed
@@ -354,7 +354,7 @@ def write_and_cut(node: RaftNode) -> bytes:
     """Write until snapshots have replaced the start of the log, and return the state."""
     for _ in range(3):
         node.apply(b"")
-        node.take_snapshot()
+        take_snapshots(node)
     wait_until(lambda: node.status().log_base_index > 0)
     wait_until_idle(node)
     return node.read(b"")
