@@ -22,6 +22,7 @@ web_servers      opens the node of a site in each worker of its web server
 node_process     the script of the node's process, and of the next
 backup_process   the process of the continuous backup, which runs beside the leader
 backup_trials    finds out on each machine whether it could continue that backup
+side_process     starts the processes of these two modules, each with a socket to the node
 url_marker       the file that lets a database URL run the node
 signal_listener  passes the signals of the node to attached processes
 receiver_check   warns about receivers that a node process never calls

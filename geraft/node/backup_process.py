@@ -7,12 +7,11 @@ A byte on the socket asks it to save the last entries first.
 
 from __future__ import annotations
 
-import _socket
 import os
 import signal
 import sys
 import traceback
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
@@ -22,7 +21,8 @@ from geraft.common.logs import Logger
 from geraft.errors import GeraftError
 from geraft.names import printable
 from geraft.node.raft_node import RaftNode
-from geraft.node.spawning import own_launch, pickled, start_process
+from geraft.node.side_process import side_process
+from geraft.node.spawning import own_launch
 from geraft.security.tls import Tls
 from geraft.threads.native import monotonic, start_native_thread
 from geraft.threads.waiters import Waiter, finish, sleep
@@ -114,26 +114,18 @@ class BackupProcess:
         asked to finish."""
         node = self._node
         served = 0
-        ours, theirs = _socket.socketpair()  # which gevent does not patch
-        with closing(ours):
-            with closing(theirs):
-                start_process(f"backup of {node.id}", [theirs.fileno()] * 4)
-            try:
-                ours.settimeout(RESTART_SECONDS)
-                ours.sendall(pickled([sys.path, partial(_save, node.reached_at, node._tls, self._settings)]))
-                ours.settimeout(WATCH_SECONDS)
-                while self._leads():
-                    if self._waiters and not served:
-                        served = len(self._waiters)
-                        ours.send(b".")
-                    with suppress(TimeoutError):
-                        if not (output := ours.recv(65536)):
-                            break
-                        for line in filter(None, output.decode(errors="replace").splitlines()):
-                            log.warning("%s: %s", node.id, printable(line))
-            finally:
-                with suppress(OSError):
-                    ours.shutdown(_socket.SHUT_RDWR)  # a forked child may have the socket too
+        main = partial(_save, node.reached_at, node._tls, self._settings)
+        with side_process(f"backup of {node.id}", main, RESTART_SECONDS) as channel:
+            channel.settimeout(WATCH_SECONDS)
+            while self._leads():
+                if self._waiters and not served:
+                    served = len(self._waiters)
+                    channel.send(b".")
+                with suppress(TimeoutError):
+                    if not (output := channel.recv(65536)):
+                        break
+                    for line in filter(None, output.decode(errors="replace").splitlines()):
+                        log.warning("%s: %s", node.id, printable(line))
         return served
 
 

@@ -6,10 +6,8 @@ start, and the libraries of buckets stay out of the site. The process ends when 
 
 from __future__ import annotations
 
-import _socket
 import os
-import sys
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
@@ -18,7 +16,7 @@ from geraft.common.logs import Logger
 from geraft.feeds.marks import ERROR_CHARACTERS_MAX
 from geraft.names import printable
 from geraft.node.raft_node import RaftNode
-from geraft.node.spawning import pickled, start_process
+from geraft.node.side_process import side_process
 from geraft.threads.native import monotonic, start_native_thread
 from geraft.threads.waiters import sleep
 
@@ -102,24 +100,16 @@ class BackupTrials:
         Raises OSError if the process gives no result.
         """
         deadline, output = monotonic() + TRIAL_SECONDS, b""
-        ours, theirs = _socket.socketpair()  # which gevent does not patch
-        with closing(ours):
-            with closing(theirs):
-                start_process(f"backup trial of {self._node.id}", [theirs.fileno()] * 4)
-            try:
-                ours.settimeout(TRIAL_SECONDS)
-                ours.sendall(pickled([sys.path, partial(_try, self._settings, history, saved_index)]))
-                ours.settimeout(WATCH_SECONDS)
-                while self._node.running:
-                    if monotonic() > deadline:
-                        raise TimeoutError(f"a saved file has not arrived within {TRIAL_SECONDS:g} s")
-                    with suppress(TimeoutError):
-                        output += (more := ours.recv(65536))
-                        if not more or output.count(RESULT_SEPARATOR) == 2:
-                            return _result_in(output)
-            finally:
-                with suppress(OSError):
-                    ours.shutdown(_socket.SHUT_RDWR)  # a forked child may have the socket too
+        main = partial(_try, self._settings, history, saved_index)
+        with side_process(f"backup trial of {self._node.id}", main, TRIAL_SECONDS) as channel:
+            channel.settimeout(WATCH_SECONDS)
+            while self._node.running:
+                if monotonic() > deadline:
+                    raise TimeoutError(f"a saved file has not arrived within {TRIAL_SECONDS:g} s")
+                with suppress(TimeoutError):
+                    output += (more := channel.recv(65536))
+                    if not more or output.count(RESULT_SEPARATOR) == 2:
+                        return _result_in(output)
         return ""
 
 

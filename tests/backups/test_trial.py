@@ -120,6 +120,7 @@ def test_backup_without_a_first_file_is_a_fault_only_after_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_trials, "BACKUP_SECONDS_MAX", 3600.0)
+    # The sleep stands for an upload that hangs. Its process ends with the node.
     (tmp_path / "sitecustomize.py").write_text(
         "import geraft, time\ngeraft.Client.backup = lambda *_, **__: time.sleep(3600)\n"
     )
@@ -139,7 +140,7 @@ assert "shop.pyz" in geraft.__file__
 with geraft.open("n1", geraft.structures.Structures, id="n1", members={"n1": sys.argv[1]}, backup=sys.argv[2]) as store:
     while not store.node.status().backup_age_seconds:
         assert not store.node.status().backup_trial_error
-        time.sleep(0.05)
+        time.sleep(0.05)  # polls; the time limit of the process ends the wait
 """
 
 

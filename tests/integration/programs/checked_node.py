@@ -23,7 +23,7 @@ class Shop(geraft.ReplicatedObject):
     def order(self, obstacles: str) -> None:
         while Path(obstacles, "the app hangs").exists():
             Path(obstacles, "blocked").touch()
-            time.sleep(0.05)
+            time.sleep(0.05)  # The app hangs until the test removes the file.
         if Path(obstacles, "a package is missing").exists():
             Path(obstacles, "blocked").touch()
             raise ModuleNotFoundError("No module named 'invoices'")
