@@ -16,8 +16,7 @@ from collections.abc import Generator, Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from geraft.backups.transfers import TransferDenied, Transfers
-from geraft.errors import StorageFailed
+from geraft.backups.transfers import Transfers
 from geraft.pb import geraft_pb2 as pb
 from geraft.storage.file_systems import TEMPORARY
 
@@ -73,10 +72,6 @@ class BackupDirectory:
     def __init__(self, url: str) -> None:
         self._files = Transfers(url)
         self.url = self._files.url
-
-    def may_be_denial(self, error: StorageFailed) -> bool:
-        """Return whether the error of a method may mean that the credentials lack a permission."""
-        return isinstance(error, TransferDenied) or not self._files.tells_denials_apart
 
     # Full backups
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import ftplib
 import os
 from collections.abc import Generator, Iterable, Iterator
 from functools import partial
 from typing import Any
 
 from geraft.backups.connections import Connections, is_sftp
+from geraft.backups.denials import is_denial
 from geraft.common.urls import raise_from, scrubbed, without_secrets
 from geraft.errors import GeraftError, StorageFailed
 from geraft.files import disk_space, make_directory, new_file, write_all
@@ -22,8 +24,6 @@ from geraft.storage.file_systems import (
 )
 
 PIECE_BYTES = 4 * 2**20
-PRECISE_PROTOCOLS = frozenset({"s3", "s3a", "sftp", "ssh", "file"})
-"""The protocols whose file systems are known to raise PermissionError if they deny access."""
 
 
 class TransferDenied(StorageFailed):
@@ -33,15 +33,13 @@ class TransferDenied(StorageFailed):
 class Transfers:
     """The files below an fsspec URL, by their names relative to it. Any thread.
 
-    Raises ConfigError for the URL, and StorageFailed for errors of its file system.
+    Raises ConfigError for the URL, and StorageFailed or its subclass TransferDenied for errors of its file system.
     url: the URL without its secrets, for messages.
-    tells_denials_apart: whether each denial of access raises TransferDenied.
     """
 
     def __init__(self, url: str) -> None:
         self.url = without_secrets(url.rstrip("/"))
         self._secret_url = url
-        self.tells_denials_apart = "://" not in url or url.partition("://")[0] in PRECISE_PROTOCOLS
         self._connections = Connections(url)
         # This checks the URL. A server that is away may be back for the first transfer.
         with contextlib.suppress(StorageFailed), self._explaining_errors("reached"):
@@ -58,7 +56,9 @@ class Transfers:
                     return _list_locally(path)
                 found = files.ls(path, detail=True)
             except (FileNotFoundError, NotADirectoryError):
-                return {}
+                found = []
+            if not found and isinstance(connection := getattr(files, "ftp", None), ftplib.FTP):
+                _confirm_empty(connection, path)
             return {one["name"].rstrip("/").rpartition("/")[2]: one["size"] or 0 for one in found}
 
         with self._explaining_errors("listed"):
@@ -138,7 +138,7 @@ class Transfers:
             raise
         except Exception as error:
             reason = scrubbed(str(error), self._secret_url) or type(error).__name__
-            kind = TransferDenied if isinstance(error, PermissionError) else StorageFailed
+            kind = TransferDenied if is_denial(error, self._secret_url) else StorageFailed
             raise_from(kind(f"{self.url} can't be {action}: {reason}"), error, self._secret_url)
 
 
@@ -148,6 +148,17 @@ def _list_locally(path: str) -> dict[str, int]:
         with contextlib.suppress(FileNotFoundError):  # A temporary file may have got its final name meanwhile.
             sizes[name] = os.path.getsize(f"{path}/{name}")
     return sizes
+
+
+def _confirm_empty(connection: ftplib.FTP, path: str) -> None:
+    """Raise unless a directory is empty, missing or denied. fsspec finds no files if the FTP server fails to list."""
+    lines: list[str] = []
+    with contextlib.suppress(ftplib.error_perm):
+        connection.cwd(path or "/")  # Some servers report a temporary error for the list of a missing directory.
+        connection.dir(lines.append)
+    names = {name for line in lines for name in line.split(maxsplit=8)[8:]}  # the ninth column of `ls -l`
+    if names - {".", ".."}:
+        raise OSError("the server has failed to list the files")
 
 
 def _reads_ranges(files: Any) -> bool:

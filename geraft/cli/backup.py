@@ -25,6 +25,7 @@ from geraft.backups.claim import Claim, head_in, history_in
 from geraft.backups.location import BackupDirectory
 from geraft.backups.retention import Retention
 from geraft.backups.settings import KEEP_DAYS, SEGMENT_SECONDS, ContinuousBackup
+from geraft.backups.transfers import TransferDenied
 from geraft.cli.backup_files import encrypt_backup, key_option
 from geraft.client.backups import LEADER_SECONDS, Backup
 from geraft.errors import GeraftError, NotLeader, StorageFailed
@@ -170,11 +171,8 @@ def backup(
                 raise Failed(f"{place.url} holds the continuous backup of another cluster: choose another URL")
             if owner and key_file and not Claim(place, owner, "").find_encrypted():
                 click.echo(f"warning: a continuous backup in {place.url} now needs this key too, or stops", err=True)
-        try:
+        with suppress(TransferDenied):  # Any other failure could hide an encrypted backup (docs/hazards.md, rule 47).
             Claim(place, "", str(key_file or "")).check_key()
-        except StorageFailed as error:
-            if not place.may_be_denial(error):
-                raise
         return place.put(encrypt_backup(chain([head], made.pieces), key_file), made.written_at, made.last_index)
 
     def put() -> None:
