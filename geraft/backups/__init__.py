@@ -4,6 +4,7 @@ settings     ContinuousBackup: where a cluster is saved, how often, and for how 
 location     BackupDirectory: the names of the files below a URL
 transfers    Transfers: lists, reads, writes and deletes these files
 connections  Connections: shares the file system of a URL between threads, and reconnects
+ftp          the requests to an FTP server that fsspec gets wrong
 denials      tells a denial of access from the other errors of a file system
 segments     the bytes of a segment, which holds consecutive entries of the log
 claim        Claim: which full backup belongs to a cluster, and whether it may save to a URL

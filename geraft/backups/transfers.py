@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ftplib
 import os
 from collections.abc import Generator, Iterable, Iterator
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any
 
 from geraft.backups.connections import Connections, is_sftp
 from geraft.backups.denials import is_denial
+from geraft.backups.ftp import confirm_empty, is_ftp, retrieve
 from geraft.common.urls import raise_from, scrubbed, without_secrets
 from geraft.errors import GeraftError, StorageFailed
 from geraft.files import disk_space, make_directory, new_file, write_all
@@ -57,8 +57,8 @@ class Transfers:
                 found = files.ls(path, detail=True)
             except (FileNotFoundError, NotADirectoryError):
                 found = []
-            if not found and isinstance(connection := getattr(files, "ftp", None), ftplib.FTP):
-                _confirm_empty(connection, path)
+            if not found and is_ftp(files):
+                confirm_empty(files.ftp, path)
             return {one["name"].rstrip("/").rpartition("/")[2]: one["size"] or 0 for one in found}
 
         with self._explaining_errors("listed"):
@@ -80,7 +80,7 @@ class Transfers:
             return self._connections.run(read_whole)
 
     def read_pieces(self, name: str) -> Generator[bytes, None, None]:
-        """Yield a file of any size. A bucket and an SFTP server get one request for each piece."""
+        """Yield a file of any size. A bucket, an SFTP server and an FTP server get one request for each piece."""
         with self._explaining_errors("read"):
             with self._connections.use() as (files, root):
                 if not _reads_ranges(files):
@@ -150,25 +150,16 @@ def _list_locally(path: str) -> dict[str, int]:
     return sizes
 
 
-def _confirm_empty(connection: ftplib.FTP, path: str) -> None:
-    """Raise unless a directory is empty, missing or denied. fsspec finds no files if the FTP server fails to list."""
-    lines: list[str] = []
-    with contextlib.suppress(ftplib.error_perm):
-        connection.cwd(path or "/")  # Some servers report a temporary error for the list of a missing directory.
-        connection.dir(lines.append)
-    names = {name for line in lines for name in line.split(maxsplit=8)[8:]}  # the ninth column of `ls -l`
-    if names - {".", ".."}:
-        raise OSError("the server has failed to list the files")
-
-
 def _reads_ranges(files: Any) -> bool:
-    return is_bucket(files) or is_sftp(files)
+    return is_bucket(files) or is_sftp(files) or is_ftp(files)
 
 
 def _read_range(name: str, start: int, end: int, files: Any, root: str) -> bytes:
     if is_sftp(files):
         with files.open(f"{root}/{name}") as file:
             (piece,) = file.readv([(start, end - start)])  # read() would wait for an answer after each 32 KiB.
+    elif is_ftp(files):
+        piece = retrieve(files.ftp, f"{root}/{name}", start, end - start)
     else:
         piece = files.cat_file(f"{root}/{name}", start=start, end=end)
     if len(piece) != end - start:

@@ -7,6 +7,7 @@ import secrets
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from datetime import UTC, datetime
 from itertools import chain
 from pathlib import Path
 
@@ -171,8 +172,7 @@ def backup(
                 raise Failed(f"{place.url} holds the continuous backup of another cluster: choose another URL")
             if owner and key_file and not Claim(place, owner, "").find_encrypted():
                 click.echo(f"warning: a continuous backup in {place.url} now needs this key too, or stops", err=True)
-        with suppress(TransferDenied):  # Any other failure could hide an encrypted backup (docs/hazards.md, rule 47).
-            Claim(place, "", str(key_file or "")).check_key()
+        _check_key(place, str(key_file or ""))
         return place.put(encrypt_backup(chain([head], made.pieces), key_file), made.written_at, made.last_index)
 
     def put() -> None:
@@ -205,6 +205,18 @@ def backup(
         except (Failed, GeraftError, OSError) as error:
             click.echo(f"geraft: {one_line(error) or type(error).__name__}", err=True)
         time.sleep(interval_seconds)
+
+
+def _check_key(place: BackupDirectory, key_file: str) -> None:
+    """Refuse a plain backup beside an encrypted one, unless the place denies the reading (docs/hazards.md, rule 47)."""
+    try:
+        Claim(place, "", key_file).check_key()
+    except TransferDenied as error:
+        with suppress(TransferDenied):  # Credentials that may only upload get no warning.
+            if place.names(datetime.now(UTC)):
+                click.echo(
+                    f"warning: this backup is not encrypted, and the last one may be: {one_line(error)}", err=True
+                )
 
 
 def _delete_older(place: BackupDirectory, retention: Retention, keep: int) -> None:

@@ -1,11 +1,13 @@
-"""A backup without a key skips the test for encryption only if its credentials may not read."""
+"""Backups on an FTP server, and the denials that let a backup without a key skip the test for encryption."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,8 @@ from click.testing import CliRunner, Result
 from followed_site import Site
 
 from geraft.backups.denials import is_denial
+from geraft.backups.location import BackupDirectory
+from geraft.backups.transfers import PIECE_BYTES
 from geraft.cli import main
 from geraft.common.time_limits import time_limits
 from geraft.testing.cluster import free_addresses
@@ -33,7 +37,7 @@ class Handler(FTPHandler):
         for fault in Path("faults").read_text().splitlines():
             start, _, answer = fault.partition(": ")
             if line.startswith(start):
-                return self.respond(answer)
+                return self.close() if answer == "hang up" else self.respond(answer)
         super().pre_process_command(line, command, argument)
 
 for user, permissions in {"all": "elrdfmw", "upload": "efmw", "upload-and-list": "elfmw"}.items():
@@ -63,10 +67,12 @@ class FtpSite:
         """faults: each has the start of a command, a colon, and the server's answer to it."""
         (self._directory / "faults").write_text("\n".join(faults))
 
+    def url_of(self, user: str) -> str:
+        return f"ftp://{user}:sesame@{self._address}/shop"
+
     def back_up(self, user: str, *options: str) -> Result:
         self._site.add(0)  # so that the file gets a new name
-        url = f"ftp://{user}:sesame@{self._address}/shop"
-        return CliRunner().invoke(main, ["backup", url, "--seeds", self._site.address, *options])
+        return CliRunner().invoke(main, ["backup", self.url_of(user), "--seeds", self._site.address, *options])
 
     def count_files(self) -> int:
         return len(list(self._directory.glob("files/shop/*")))
@@ -83,6 +89,16 @@ def test_single_backup_needs_no_right_to_read_by_ftp(ftp: FtpSite) -> None:
     for count, user in enumerate(["upload", "upload-and-list", "all"], 1):
         done = ftp.back_up(user)
         assert (done.exit_code, ftp.count_files()) == (0, count), done.output
+        assert ("this backup is not encrypted" in done.output) == (user == "upload-and-list")
+
+
+def test_large_backup_is_read_by_ftp_without_abort(ftp: FtpSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    """ProFTPD does not answer ABOR as fsspec expects. This server hangs up instead, so that the test does not wait."""
+    monkeypatch.setattr(time_limits, "call_file_server_seconds", 0)
+    place, data = BackupDirectory(ftp.url_of("all")), os.urandom(3 * PIECE_BYTES + 1)
+    name = place.put([data], datetime.now(UTC), 1).rpartition("/")[2]
+    ftp.fail("ABOR: hang up")
+    assert b"".join(place.read_in_pieces(name)) == data
 
 
 def test_ftp_server_may_report_a_missing_directory_as_a_temporary_error(ftp: FtpSite) -> None:
