@@ -80,7 +80,8 @@ ARGUMENTS = {
 @pytest.mark.extended
 def test_group_option_selects_the_group(verb: tuple[str, ...], server: GroupServer, tmp_path: Path) -> None:
     assert "--group NAME" in geraft(*verb, "--help").output
-    arguments = [str(tmp_path / "file")] if verb == ("backup",) else ARGUMENTS.get(verb, [])
+    paths = {("backup",): [str(tmp_path / "file")], ("verify-backup",): [str(tmp_path)]}
+    arguments = (ARGUMENTS | paths).get(verb, [])
     where = [server.address] if verb in {("timeout-now",), ("snapshot",)} else ["--seeds", server.address]
     done = geraft(*verb, *arguments, *where, "--group", "b", "--timeout", "10")
     assert done.exit_code != 2, done.output
