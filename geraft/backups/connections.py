@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_exponential
 
-from geraft.backups.denials import is_denial
 from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError
 from geraft.storage.file_systems import BUCKET_PROTOCOLS, file_system_at, is_local_file_system, protocols_of
@@ -21,6 +20,8 @@ CONNECTIONS_MAX = 4
 """SSH servers often admit no more than ten connections at a time."""
 ANSWER_SECONDS = 30.0
 """Time limit for each answer of an SFTP server, and for connecting to an HTTP server."""
+REFUSALS = (FileNotFoundError, NotADirectoryError, PermissionError, GeraftError)
+"""Errors that another connection would not prevent."""
 
 
 class Connections:
@@ -43,16 +44,17 @@ class Connections:
         if self._shared is not None or not self._was_reached:
             return self.run_once(operation)
         retrying = Retrying(
-            retry=retry_if_exception(lambda error: isinstance(error, Exception) and not self._is_refusal(error)),
+            retry=retry_if_exception(lambda error: isinstance(error, Exception) and not isinstance(error, REFUSALS)),
             stop=stop_after_delay(time_limits.call_file_server_seconds),
             wait=wait_exponential(0.25, max=4),
             reraise=True,
         )
         try:
             return retrying(lambda: self.run_once(operation))
-        except Exception as error:
-            if not self._is_refusal(error):
-                self._was_reached = False
+        except REFUSALS:
+            raise
+        except Exception:
+            self._was_reached = False
             raise
 
     def run_once(self, operation: Callable[[Any, str], T]) -> T:
@@ -69,18 +71,15 @@ class Connections:
             files = self._take()
             try:
                 yield files, self._root
-            except BaseException as error:
-                if not self._is_refusal(error):
-                    _close(files)
-                    files = None
+            except REFUSALS:
+                raise
+            except BaseException:
+                _close(files)
+                files = None
                 raise
             finally:
                 if files is not None:
                     self._idle.append(files)
-
-    def _is_refusal(self, error: BaseException) -> bool:
-        """Return whether another connection would meet the same error."""
-        return isinstance(error, FileNotFoundError | NotADirectoryError | GeraftError) or is_denial(error, self._url)
 
     def _take(self) -> Any:
         with suppress(IndexError):

@@ -10,8 +10,8 @@ DENYING_WORDS = ("denied", "forbidden", "not authorized", "unauthorized")
 
 def is_denial(error: BaseException, url: str) -> bool:
     """Return whether the file system of the URL has raised the error because the credentials lack a permission."""
-    if isinstance(error, ftplib.Error):
-        return str(error).startswith("550")  # 530 is no denial, as a server with too many clients answers that too.
+    if isinstance(error, ftplib.Error):  # A server with too many clients may answer "530 Access denied" too.
+        return False
     text = str(error).lower()
     # An error may quote the URL's path, so a word in the URL proves nothing.
     return isinstance(error, PermissionError) or any(word in text and word not in url.lower() for word in DENYING_WORDS)

@@ -24,9 +24,18 @@ def confirm_empty(connection: ftplib.FTP, path: str) -> None:
 
 
 def retrieve(connection: ftplib.FTP, path: str, start: int, size_bytes: int) -> bytes:
-    """Return a part of a file. fsspec would end the transfer with ABOR, and wait for an answer that ProFTPD omits."""
+    """Return a part of a file. Raises PermissionError if the server refuses the file.
+
+    fsspec would end the transfer with ABOR, and wait for an answer that ProFTPD omits.
+    """
     connection.voidcmd("TYPE I")
-    with connection.transfercmd(f"RETR {path}", start or None) as transfer, transfer.makefile("rb") as received:
+    try:
+        transfer = connection.transfercmd(f"RETR {path}", start or None)
+    except ftplib.error_perm as error:
+        if str(error).startswith("550"):
+            raise PermissionError(str(error)) from error
+        raise
+    with transfer, transfer.makefile("rb") as received:
         part = received.read(size_bytes)
     with suppress(ftplib.Error):  # The server reports a transfer that has ended before the file as failed.
         connection.voidresp()

@@ -116,6 +116,7 @@ def test_rule_47_failing_ftp_server_gets_no_plain_file(
     for faults, message in [
         ([], "is encrypted, but this process has no key"),
         (["RETR: 451 Local error"], "can't be read: 451"),
+        (["PASS: 530 Access denied"], "can't be listed: 530"),
         (["MLSD /shop: 450 Busy"], "has failed to list the files"),
         (["MLSD: 450 Busy", "LIST: 450 Busy"], "can't be listed: 450"),
     ]:
