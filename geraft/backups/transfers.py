@@ -58,7 +58,7 @@ class Transfers:
             except (FileNotFoundError, NotADirectoryError):
                 found = []
             if not found and is_ftp(files):
-                confirm_empty(files.ftp, path)
+                confirm_empty(files, path)
             return {one["name"].rstrip("/").rpartition("/")[2]: one["size"] or 0 for one in found}
 
         with self._explaining_errors("listed"):
@@ -159,7 +159,7 @@ def _read_range(name: str, start: int, end: int, files: Any, root: str) -> bytes
         with files.open(f"{root}/{name}") as file:
             (piece,) = file.readv([(start, end - start)])  # read() would wait for an answer after each 32 KiB.
     elif is_ftp(files):
-        piece = retrieve(files.ftp, f"{root}/{name}", start, end - start)
+        piece = retrieve(files, f"{root}/{name}", start, end - start)
     else:
         piece = files.cat_file(f"{root}/{name}", start=start, end=end)
     if len(piece) != end - start:

@@ -92,10 +92,13 @@ def test_single_backup_needs_no_right_to_read_by_ftp(ftp: FtpSite) -> None:
         assert ("this backup is not encrypted" in done.output) == (user == "upload-and-list")
 
 
-def test_large_backup_is_read_by_ftp_without_abort(ftp: FtpSite, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("wrappers", ["", "dir::", "simplecache::"])
+def test_large_backup_is_read_by_ftp_without_abort(
+    ftp: FtpSite, monkeypatch: pytest.MonkeyPatch, wrappers: str
+) -> None:
     """ProFTPD does not answer ABOR as fsspec expects. This server hangs up instead, so that the test does not wait."""
     monkeypatch.setattr(time_limits, "call_file_server_seconds", 0)
-    place, data = BackupDirectory(ftp.url_of("all")), os.urandom(3 * PIECE_BYTES + 1)
+    place, data = BackupDirectory(wrappers + ftp.url_of("all")), os.urandom(3 * PIECE_BYTES + 1)
     name = place.put([data], datetime.now(UTC), 1).rpartition("/")[2]
     ftp.fail("ABOR: hang up")
     assert b"".join(place.read_in_pieces(name)) == data
