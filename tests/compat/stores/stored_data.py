@@ -1010,7 +1010,7 @@ def read_deferred_vote(directory: Path, held: Held) -> Held:
         _machine(directory, "n2", listen=second, dial=dial) as learner,
     ):
         voter.wait_for_leader(TIMEOUT_SECONDS)
-        wait_until(lambda: NO_PARTNER in learner.status().vote_error or not voter.cluster_info().learners)
+        wait_until(lambda: NO_PARTNER in learner.status().vote_error or not learner.cluster_info().learners)
         return _roles(learner)
 
 
