@@ -146,7 +146,7 @@ MUTATIONS = (
         13,
         "a copy is stored while its write is being applied",
         "simple.py",
-        "            self._copy(entry_index)",
+        "            self._copies[entry_index] = self._copy(entry_index)",
         "            self.copy_snapshot(entry_index)()",
     ),
     Mutation(

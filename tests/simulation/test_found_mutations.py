@@ -321,6 +321,12 @@ def test_every_mutation_of_the_simulator_is_in_a_table() -> None:
     assert [each.name for each in load(HERE / "mutations.py").MUTATIONS if each.name not in listed] == []
 
 
+def test_every_mutation_fits_the_code() -> None:
+    """CI does not run the campaigns, so it would miss that the text to replace has changed."""
+    package = HERE.parent.parent / "geraft"
+    assert [name for name, (file, old, _) in MUTATIONS.items() if (package / file).read_text().count(old) != 1] == []
+
+
 @pytest.fixture(scope="module")
 def found(tmp_path_factory: Any) -> dict[str, tuple[int | None, str]]:
     return all_campaigns(tmp_path_factory.mktemp("broken"))

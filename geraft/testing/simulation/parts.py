@@ -9,6 +9,7 @@ import random
 from _queue import Empty, SimpleQueue
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from blinker import Signal
@@ -16,6 +17,7 @@ from blinker import Signal
 from geraft import signals
 from geraft.app import MakeSnapshot, RaftApp
 from geraft.calls.requests import Call
+from geraft.core.effects import Committed
 from geraft.core.entries import NO_ENTRY, EntryBatch, StateHash
 from geraft.core.events import EntriesLoaded, Persisted
 from geraft.core.invariants import InvariantBroken
@@ -306,7 +308,7 @@ NODE_LOOP_SIGNALS = (
 )
 """Signals that the node loop sends while it handles an effect, one signal per effect.
 
-The power may fail at such a signal, before the effect is carried out.
+The power may fail at such a signal, before the effect is carried out. For a commit, it may fail after the effect.
 """
 
 
@@ -333,15 +335,15 @@ class CheckingDispatcher(SignalDispatcher):
             return
         if signal is signals.committed:
             self._leases.committed(fields["last_index"])
-        self._server.may_lose_power()
-        if signal is signals.role_changed:
-            self._server.tick_soon()
-        elif signal is signals.committed:
             first = fields["first_index"]
             assert first == self.committed_index + 1, (
                 f"the signal committed reports {first} after {self.committed_index}"
             )
             self.committed_index = fields["last_index"]
+            return
+        self._server.may_lose_power()
+        if signal is signals.role_changed:
+            self._server.tick_soon()
 
 
 def is_of_wrong_state(error: StorageCorrupt) -> bool:
@@ -454,6 +456,8 @@ class SimulatedParts(NodeComponents):
             why_refused=lambda peer: "",
             readiness_changed=lambda reason: None,
         )
+        handlers = self.driver.handlers
+        handlers[Committed] = partial(self._commit, handlers[Committed])
         self.start_extension(self._server.later)
         self.applier_events.server = self._server
         self.applier_events.on_installed = self._installed
@@ -462,6 +466,11 @@ class SimulatedParts(NodeComponents):
         publisher.connect(self._server.lease_file, self._referee.read_leases)
         identities = random.Random(f"identity {self._world.seed} {self.label} {self._server.life}")
         self.calls.levels.draw_identity = lambda: identities.randbytes(16).hex()
+
+    def _commit(self, answer_callers: Callable[[Committed], None], effect: Committed) -> None:
+        """Let other threads run after the answers, because only then must their reads see the committed writes."""
+        answer_callers(effect)
+        self._server.may_lose_power()
 
     # The workers ------------------------------------------------------------------------------------------------------
 
