@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from zlib import crc32
 
+import click
 import pytest
 from click.testing import CliRunner, Result
 from followed_site import Shop, Site, run
@@ -438,6 +439,19 @@ def test_state_machine_of_a_user_runs_only_if_it_is_declared_as_isolated(name: s
     unpack(STORES / "a900b93.tar.xz", tmp_path)
     refused = invoke(tmp_path / "cluster" / "backup", "--app", f"{__name__}:{name}")
     assert refused.exit_code == 2 and "add --app-is-isolated" in refused.stderr
+
+
+@pytest.mark.parametrize("factory", [Counter, partial(Counter)], ids=["class", "function"])
+def test_state_machine_in_the_settings_of_a_site_is_refused_too(factory: Any, tmp_path: Path) -> None:
+    site = sites.Site(str(tmp_path / "n1"), factory, backup=ContinuousBackup(str(tmp_path / "bucket")))
+    with pytest.raises(click.UsageError, match="add --app-is-isolated"):
+        run_for_site(site, ["verify-backup"], standalone_mode=False)
+
+
+def test_site_may_create_its_object_with_a_function(saved: Saved, tmp_path: Path) -> None:
+    site = sites.Site(str(tmp_path / "n1"), partial(Shop), members={"n1": free_addresses(1)[0]})
+    arguments = ["verify-backup", str(saved.bucket), "--key-file", str(saved.key_file)]
+    assert not run_for_site(site, arguments, standalone_mode=False)
 
 
 def test_snapshots_of_a_node_are_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

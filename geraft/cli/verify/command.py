@@ -20,6 +20,7 @@ from geraft.admin.command import (
     current_site,
     describe_user_error,
     is_site_from_environment,
+    make_app,
     make_timeout_option,
     one_line,
     typed_app_name,
@@ -97,18 +98,19 @@ def verify_backup(
     """
     if keep_days is not None and not 0 < keep_days <= KEEP_DAYS_MAX:
         raise click.UsageError(f"--keep-days must be above 0 and at most {KEEP_DAYS_MAX}, not {keep_days:g}")
-    if typed_app_name() and not (app_is_isolated or _has_no_own_storage(factory)):
+    if is_site_from_environment() and not typed_app_name():
+        factory = None  # The variables do not name the site's class.
+    if factory is not None and not (app_is_isolated or _has_no_own_storage(factory)):
+        name = typed_app_name() or "the app in the site's settings"
         raise click.UsageError(
-            f"the rehearsal would overwrite any files or databases that {typed_app_name()} shares with a node. If the"
-            " app keeps its state only in memory, add --app-is-isolated. Otherwise also name a factory that puts the"
-            " app's files into tempfile.mkdtemp()"
+            f"the rehearsal would overwrite any files or databases that {name} shares with a node. If the app keeps its"
+            " state only in memory, add --app-is-isolated. Otherwise also name a factory that puts the app's files"
+            " into tempfile.mkdtemp()"
         )
     next(encrypt_backup(iter(()), key_file), b"")  # An invalid key file is no fault of the backup.
     site = current_site()
     site_backup = site.backup if site is not None and site.backup and site.backup.url == source else None
     keep_days = keep_days or (site_backup.keep_days if site_backup else None)
-    if is_site_from_environment() and not typed_app_name():
-        factory = None  # The variables do not name the site's class.
     is_directory = ("://" in source or os.path.isdir(source)) and not NAME.fullmatch(source.rpartition("/")[2])
     place = BackupDirectory(source) if is_directory else None
     leader = ask_leader(seeds, timeout_seconds, group) if place else ""
@@ -143,12 +145,14 @@ def verify_backup(
         raise Failed(f"{report.source} has {counted(len(report.faults), 'fault')}: {report.faults[0]}")
 
 
-def _has_no_own_storage(factory: object) -> bool:
-    """Return whether the factory is a class for whose state geraft chooses the place."""
+def _has_no_own_storage(factory: Callable[[], Any]) -> bool:
+    """Return whether geraft chooses the place for the state of the factory's app."""
     from geraft.objects import ReplicatedObject
+    from geraft.objects.factory import object_class_of
 
     if not isinstance(factory, type):
-        return False
+        # Only the function of a site is safe to call, because each process of the site calls it too.
+        return not typed_app_name() and object_class_of(make_app(factory)) is not None
     return factory.__module__.startswith("geraft.") or issubclass(factory, ReplicatedObject)
 
 
