@@ -80,6 +80,17 @@ class Machines:
     def elect(self, id: str) -> None:
         wait_until(f"{id} leads", lambda: self.client.transfer_leadership(id) or True, 90)
 
+    def prepare_next_leader(self) -> str:
+        """End any backup process of n3, and return another node whose election starts a new process of the backup.
+
+        A former leader's process saves for a moment longer, and goes on if its node leads again by then.
+        """
+        leader_id = wait_until("a leader is known", lambda: self.client.status().leader_id, 90)
+        if leader_id == "n3":
+            self.elect("n1")
+            self.restart("n3")
+        return "n1" if leader_id == "n2" else "n2"
+
     def order(self, timeout_seconds: float = 60.0) -> None:
         Shop.over(self.client).with_options(timeout_seconds=timeout_seconds).order(str(self.directory))
 
@@ -162,18 +173,18 @@ def other_settings(machines: Machines, **settings: str) -> Iterator[None]:
 @contextmanager
 def own_disk(machines: Machines) -> Iterator[None]:
     """The trial that follows the change of the leader finds this fault, and a repeated trial finds its end."""
-    machines.elect("n1")
+    next_leader = machines.prepare_next_leader()
     (link := machines.directory / "n3 bucket").unlink()
-    machines.elect("n2")
+    machines.elect(next_leader)
     yield
     link.symlink_to(machines.bucket)
 
 
 @contextmanager
 def other_key(machines: Machines) -> Iterator[None]:
-    machines.elect("n2")
+    next_leader = machines.prepare_next_leader()
     machines.set_keys("n3", NEW_KEY)
-    machines.elect("n1")
+    machines.elect(next_leader)
     yield
     machines.set_keys("n3", KEY)
 
