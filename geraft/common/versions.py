@@ -106,6 +106,7 @@ FEATURE_LEVELS = (
         6,
         6,
     ),
+    FeatureLevel(7, "0.8.0", ("the default state hash of an object covers its declared variables",), 7, 7),
 )
 """All feature levels. Any change in how entries are applied needs a new row. Released rows never change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number
@@ -118,6 +119,8 @@ READ_LEASE_LEVEL = 5
 """The feature level from which a configuration may switch read leases on."""
 REFERENCES_LEVEL = 5
 """The feature level from which a snapshot may refer to the files of databases. Earlier releases can't read it."""
+HASHED_VARIABLES_LEVEL = 7
+"""The feature level from which the default state hash of an object covers its declared variables."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 
