@@ -104,7 +104,7 @@ def read(node: OpenedNode, request: bytes = b"", consistency: str = "stale") -> 
 
 def silence(node: OpenedNode) -> None:
     """Let the node seem frozen to the direct reads of this process."""
-    node._slot().route.direct_reads._is_alive = lambda deadline: False
+    node._slot().route.direct_reads._is_alive = lambda *_: False
 
 
 def socket_in(directory: Path) -> str:

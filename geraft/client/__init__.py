@@ -5,6 +5,7 @@ cluster_methods  the calls that Client, RaftNode and OpenedNode share, and their
 route            Route: what carries those calls; RouteSlot: the route that one process uses at present
 remote_route     RemoteRoute: the route to servers in other processes; retries what is safe to retry
 retry            retry policy: which errors are retried, with which pauses, and until when
+stuck_members    decides whether a read should leave a member whose applying has stalled
 outages          fails the calls of web requests at once if the node has long been without a leader
 session          exactly-once writes: numbers them, and repeats each until its outcome is known
 write_batches    splitting and awaiting of many commands that are written together
@@ -21,7 +22,7 @@ poller              Poller: checks in the background whether the leader and the 
 leader_search       LeaderSearch: asks all servers for the leader at the same time
 single_requests     RequestSender: sends one request to one server
 server_connections  the connections to the servers, and the hub that runs them
-cluster_view        ClusterView: the members, the leader, and the servers that are unreachable or full
+cluster_view        ClusterView: the members, the leader, and the servers that are unreachable, full or stuck
 binding             decides whether a server belongs to the cluster of the client
 """
 

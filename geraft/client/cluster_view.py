@@ -1,4 +1,4 @@
-"""ClusterView: a client's record of the members, the leader, and the servers that are unreachable or full.
+"""ClusterView: a client's record of the members, the leader, and the servers that are unreachable, full or stuck.
 
 Seeds are never dropped, and a list of members is never replaced by an empty one.
 """
@@ -18,6 +18,8 @@ from geraft.transport.protocol.name_keeper import NameKeeper
 FULL_SECONDS = 3.0
 """Time for which a server is avoided after it has reached its limit of clients. Meanwhile the calls go to other
 members, which forward them."""
+STUCK_SECONDS = 10.0
+"""Time for which reads avoid a member after a read has waited behind its stalled applying."""
 
 Seeds = str | Iterable[str]
 """Addresses "host:port", in a list or in one string with commas."""
@@ -54,6 +56,7 @@ class ClusterView:
         self.unreachable_since: dict[str, float] = {}
         self.full_until: dict[str, float] = {}
         """For each server that has reached its limit of clients, the time until which it is avoided."""
+        self._stuck_until: dict[str, float] = {}
         self.outage_log = OutageLog("client")
         self._names = NameKeeper(logs_unknown=False)
         self._names.keep(self._seeds)
@@ -70,6 +73,9 @@ class ClusterView:
     def is_full(self, address: str) -> bool:
         until = self.full_until.get(address) if self.full_until else None
         return until is not None and monotonic() < until
+
+    def is_stuck(self, address: str) -> bool:
+        return address in self._stuck_until and monotonic() < self._stuck_until[address]
 
     def refresh_seeds(self) -> None:
         """Call the function that returns the seeds, if there is one. Raises ConfigError, and that function's errors."""
@@ -140,6 +146,10 @@ class ClusterView:
     def note_full(self, address: str) -> None:
         """Record that the server has reached its limit of clients."""
         self.full_until[address] = monotonic() + FULL_SECONDS
+
+    def note_stuck(self, address: str) -> None:
+        """Record that a read has waited behind the stalled applying of the server."""
+        self._stuck_until[address] = monotonic() + STUCK_SECONDS
 
 
 def _member_addresses(configuration: pb.Configuration) -> tuple[str, ...]:

@@ -174,7 +174,7 @@ class Gateway:
         return leader
 
     def spread(self, deadline: float) -> ServerConnection:
-        """Return the next member in rotation, skipping unreachable ones. Raises the errors of
+        """Return the next member in rotation, skipping unreachable and stuck ones. Raises the errors of
         LeaderProbe.no_answer_error."""
         if not self.view.members:
             probe = self.search.probe(deadline)
@@ -183,4 +183,5 @@ class Gateway:
         members = self.view.members or self.view.servers
         with_room = [address for address in members if not self.view.is_full(address)] or members
         sound = [address for address in with_room if address not in self.view.unreachable_since] or with_room
+        sound = [address for address in sound if not self.view.is_stuck(address)] or sound
         return self.connection(sound[next(self._turn) % len(sound)])

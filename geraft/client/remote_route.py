@@ -31,6 +31,7 @@ from geraft.client.retry import AttemptTime, retry_until
 from geraft.client.route import Route
 from geraft.client.server_connections import ServerConnection
 from geraft.client.session import WriteSession
+from geraft.client.stuck_members import should_leave
 from geraft.client.write_batches import collect_answers
 from geraft.common.time_limits import time_limits
 from geraft.core.membership import Member
@@ -209,14 +210,17 @@ class RemoteRoute(Route):
         """
         gateway = self.gateway
         gateway.poller.note_call()
-        asked, direct = "", True
+        asked, direct, may_move = "", True, False
         try:
             if address:
                 connection, direct = gateway.connection(address), not may_forward
             elif spreads:
                 connection, direct = gateway.spread(deadline), False
+                may_move = consistency is not Consistency.LEADER
             elif consistency in LOCAL_CONSISTENCIES:
-                connection = gateway.any_server(deadline)
+                connection, may_move = gateway.any_server(deadline), True
+                if gateway.view.is_stuck(connection.address):
+                    connection = gateway.spread(deadline)
             else:
                 connection, direct = gateway.route(deadline)
             # Without a leader, the server answers at once, so that the client can try another one.
@@ -232,10 +236,10 @@ class RemoteRoute(Route):
             )
             asked = connection.address
             if tracing.tracer is None:
-                value = self._exchange(connection, direct, call, until)
+                value = self._exchange(connection, direct, call, until, may_move)
             else:
                 with tracing.follow(call, asked):
-                    value = self._exchange(connection, direct, call, until)
+                    value = self._exchange(connection, direct, call, until, may_move)
         except GeraftError as error:
             if asked:
                 self._learn(asked, error)
@@ -248,21 +252,27 @@ class RemoteRoute(Route):
             view.outage_log.outage = None
         return value
 
-    def _exchange(self, connection: ServerConnection, direct: bool, call: Call, until: float) -> Any:
-        """Send the call, and wait for its answer."""
+    def _exchange(self, connection: ServerConnection, direct: bool, call: Call, until: float, may_move: bool) -> Any:
+        """Send the call, and wait for its answer. may_move: whether the call is a read that any member may answer."""
         timed_out = partial(_timed_out, call.kind, connection.address)
         connection.submit([call], forwarded=direct)
         if until <= call.deadline or call.kind is not CallKind.READ:
             return call.result(call.deadline - monotonic(), timed_out)
-        if self._wait_for_read(connection, direct, call, until) and call.error is None:
+        if self._wait_for_read(connection, direct, call, until, may_move) and call.error is None:
             return call.value
         if isinstance(call.error, OutcomeUnknown):  # a follower of release 0.6.0 gives up on a forwarded read
             raise timed_out()
         return call.result(0.0, timed_out)
 
-    def _wait_for_read(self, connection: ServerConnection, direct: bool, call: Call, until: float) -> bool:
+    def _wait_for_read(
+        self, connection: ServerConnection, direct: bool, call: Call, until: float, may_move: bool
+    ) -> bool:
         """Wait while the server works on the read, and return whether the read has ended."""
-        return connection.wait_for_read(call, until, forwarded=direct)
+        is_stuck = partial(self._is_stuck, connection.address, monotonic(), until) if may_move else None
+        return connection.wait_for_read(call, until, is_stuck, forwarded=direct)
+
+    def _is_stuck(self, address: str, sent_at: float, until: float) -> bool:
+        return should_leave(self.gateway, address, sent_at, patience_until(until), may_leave_leader=True)
 
     def _learn(self, asked: str, error: GeraftError | None) -> None:
         """Update the gateway's view of a server from the result of a call. Raises NodeStopped if the client was
@@ -332,7 +342,7 @@ class RemoteRoute(Route):
     ) -> Any:
         """Repeat a call that changes nothing until it is answered.
 
-        A read is not repeated while its query runs on a server that responds.
+        A read is not repeated while its query runs on a server that responds, unless that server is stuck.
 
         address: the server to ask.
         spreads: if True and there is no address, ask the members in turn instead of the leader.

@@ -9,6 +9,7 @@ for requests for the leader and one for calls (see transport/protocol/dialer.py)
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -41,6 +42,8 @@ from geraft.transport.protocol.grpc_mode import GrpcMode, mode_for
 GRPC_SECONDS = 60.0
 """How long gRPC is used for a server that does not support frames. Then frames are tried again, as the server may have
 been upgraded."""
+STUCK_POLL_SECONDS = 0.2
+"""Interval at which a late read checks whether its server is stuck."""
 
 
 class ServerConnection:
@@ -149,18 +152,23 @@ class ServerConnection:
             except NodeStopped as closed:
                 fail([call], closed)
 
-    def wait_for_read(self, call: Call, until: float, *, forwarded: bool) -> bool:
+    def wait_for_read(self, call: Call, until: float, is_stuck: Callable[[], bool] | None, *, forwarded: bool) -> bool:
         """Wait for a submitted read, and return whether it has ended.
 
         The call's deadline is the limit for connecting, and for the server to start the query. After that the wait
         continues until `until`, because the stream itself fails the call if the server stops responding.
+
+        is_stuck: a function that is called at intervals after the call's deadline, and returns True to end the wait.
         """
         if call.wait(call.deadline - monotonic()):
             return True
         stream = self._streams.get(forwarded)
-        if stream is None or holds(sections.sending):  # the call went over the spare connection
-            return call.wait(until - monotonic())
-        if stream.is_up:
+        if stream is None or holds(sections.sending) or stream.is_up:  # the first two mean the spare connection
+            while is_stuck is not None and until - monotonic() > STUCK_POLL_SECONDS:
+                if is_stuck():
+                    return call.wait(0.0)
+                if call.wait(STUCK_POLL_SECONDS):
+                    return True
             return call.wait(until - monotonic())
         with sections.sending:
             stream.withdraw(call)  # otherwise the server might run it in addition to the next attempt

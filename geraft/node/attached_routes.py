@@ -17,6 +17,7 @@ from geraft.client.client import Client
 from geraft.client.outages import ELECTION_SECONDS
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, RETRY_SECONDS_MAX, AttemptTime, retry_until
+from geraft.client.stuck_members import should_leave
 from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, NodeFull, NodeStopped, NothingHappened, OutcomeUnknown, ReadTimeout, Unreachable
 from geraft.node.candidates import why_none_runs
@@ -228,8 +229,8 @@ class DirectoryRoute(AttachedRoute):
         super().__init__(client)
         self._storage = storage
         self._id = id
-        self._is_home_alive = partial(_is_node_alive, self.gateway, storage)
-        self.direct_reads = DirectReads(storage.socket_path, self.command_bytes_max, self._is_home_alive)
+        self._is_home_working = partial(_is_node_working, self.gateway, storage)
+        self.direct_reads = DirectReads(storage.socket_path, self.command_bytes_max, self._is_home_working)
         self._lease_file = LeaseFileReader(storage.lease_path)
 
     def find_home(self) -> str:
@@ -334,12 +335,15 @@ class DirectoryRoute(AttachedRoute):
         )
         return answer
 
-    def _wait_for_read(self, connection: ServerConnection, direct: bool, call: Call, until: float) -> bool:
-        """Leave a frozen home node after the short time of its attempt, which is sooner than the stream would."""
+    def _wait_for_read(
+        self, connection: ServerConnection, direct: bool, call: Call, until: float, may_move: bool
+    ) -> bool:
+        """Leave a frozen or stuck home node after the short time of its attempt, sooner than any other server."""
         seconds = call.deadline - monotonic()
         if seconds > time_limits.client_home_read_seconds or connection.address != self._home:
-            return connection.wait_for_read(call, until, forwarded=direct)
-        return wait_while_alive(call.wait, self._is_home_alive, seconds, until)
+            return super()._wait_for_read(connection, direct, call, until, may_move)
+        is_working = partial(self._is_home_working, call.consistency, monotonic())
+        return wait_while_alive(call.wait, is_working, seconds, until)
 
     def status(self, timeout_seconds: float, makes_read: bool = False) -> NodeStatus:
         """Ask until the timeout, which no attempt exceeds, as readiness pages rely on it. 0 allows a short time."""
@@ -356,6 +360,15 @@ class DirectoryRoute(AttachedRoute):
 
     def take_snapshot(self, timeout_seconds: float) -> int:
         return self.take_snapshot_at(self.find_home(), timeout_seconds)
+
+
+def _is_node_working(
+    gateway: Gateway, storage: DiskStorage, consistency: Consistency, sent_at: float, deadline: float
+) -> bool:
+    """Return whether a read that was sent to the node of the directory at sent_at should go on waiting there."""
+    return _is_node_alive(gateway, storage, deadline) and not should_leave(
+        gateway, _address_of_holder(storage), sent_at, deadline, may_leave_leader=consistency in LOCAL_CONSISTENCIES
+    )
 
 
 def _is_node_alive(gateway: Gateway, storage: DiskStorage, deadline: float) -> bool:

@@ -3277,6 +3277,7 @@ class StatusRep(_message.Message):
     SITE_KEYS_FIELD_NUMBER: _builtins.int
     DECLARED_NAME_FIELD_NUMBER: _builtins.int
     BACKUP_TRIAL_ERROR_FIELD_NUMBER: _builtins.int
+    IS_BLOCKING_READS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -3381,6 +3382,8 @@ class StatusRep(_message.Message):
     """Why the node could not continue the continuous backup as the leader. Empty if it could, if it has no backup URL,
     and before release 0.8.0.
     """
+    is_blocking_reads: _builtins.bool
+    """The applying has stalled, and all running queries began after that. Absent before release 0.8.0."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """On a leader: the state of the other members."""
@@ -3469,12 +3472,15 @@ class StatusRep(_message.Message):
         site_keys: _abc.Iterable[_builtins.str] | None = ...,
         declared_name: _builtins.str = ...,
         backup_trial_error: _builtins.str = ...,
+        is_blocking_reads: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_blocking_reads", b"_is_blocking_reads", "is_blocking_reads", b"is_blocking_reads"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "backup_age_seconds", b"backup_age_seconds", "backup_error", b"backup_error", "backup_id", b"backup_id", "backup_trial_error", b"backup_trial_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "declared_name", b"declared_name", "disk_free_bytes", b"disk_free_bytes", "disk_missing_bytes", b"disk_missing_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_warning", b"disk_warning", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "has_read_lease", b"has_read_lease", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "lease_reads_asked", b"lease_reads_asked", "lease_reads_local", b"lease_reads_local", "listed_ids", b"listed_ids", "lists_founders", b"lists_founders", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "site_keys", b"site_keys", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_blocking_reads", b"_is_blocking_reads", "address", b"address", "app", b"app", "apply_error", b"apply_error", "backup_age_seconds", b"backup_age_seconds", "backup_error", b"backup_error", "backup_id", b"backup_id", "backup_trial_error", b"backup_trial_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "declared_name", b"declared_name", "disk_free_bytes", b"disk_free_bytes", "disk_missing_bytes", b"disk_missing_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_warning", b"disk_warning", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "has_read_lease", b"has_read_lease", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_blocking_reads", b"is_blocking_reads", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "lease_reads_asked", b"lease_reads_asked", "lease_reads_local", b"lease_reads_local", "listed_ids", b"listed_ids", "lists_founders", b"lists_founders", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "site_keys", b"site_keys", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_blocking_reads: _TypeAlias = _typing.Literal["is_blocking_reads"]  # noqa: Y015
+    _WhichOneofArgType__is_blocking_reads: _TypeAlias = _typing.Literal["_is_blocking_reads", b"_is_blocking_reads"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_blocking_reads) -> _WhichOneofReturnType__is_blocking_reads | None: ...
 
 Global___StatusRep: _TypeAlias = StatusRep  # noqa: Y015
 

@@ -41,7 +41,8 @@ def status() -> NodeStatus:
     peers = (PEER, replace(PEER, id="n3", heard_seconds_ago=None))
     parts = {"peers": peers, "receivers": (RECEIVER,), "feeds": (FEED,), "databases": (DATABASE,)}
     listed = {"listed_ids": ("n1", "n2"), "lists_founders": True, "site_keys": ("0a shop", "1b shop")}
-    return NodeStatus(**values | parts | listed | {"is_quiescent": True, "has_read_lease": True})  # type: ignore[arg-type]
+    flags = {"is_quiescent": True, "has_read_lease": True, "is_blocking_reads": True}
+    return NodeStatus(**values | parts | listed | flags)  # type: ignore[arg-type]
 
 
 def test_status_survives_encoding_and_decoding() -> None:

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from geraft.app import DiskRaftApp, MakeSnapshot, RaftApp
+from geraft.common.app_base import is_included_app
 from geraft.common.logs import Logger
 from geraft.core.entries import EntryBatch, EntryTime
 from geraft.core.snapshots import Snapshot
@@ -134,7 +135,7 @@ class Applier(WorkerThread):
         self.apply_error = ""
         self.state_error = ""
         self.recent = RecentEntries()
-        self.read_gate = ReadGate(app)
+        self.read_gate = ReadGate(app, None if is_included_app(app) else self._present_step)
         self.adapters = SimpleAdapters(app)
         self._progress = Progress()
         self._pauses = Pauses(self.recent)
@@ -205,6 +206,10 @@ class Applier(WorkerThread):
     def position(self) -> int:
         """Index of the entry that the app is applying or has applied last; 0 before the first entry. Any thread."""
         return self._progress.position
+
+    def _present_step(self) -> tuple[int, int] | None:
+        """Return a value that changes as the app begins or ends a command; None if it applies nothing. Any thread."""
+        return (self._progress.position, self.batches.command_index) if self._phase is ApplierPhase.APPLYING else None
 
     @property
     def done_index(self) -> int:

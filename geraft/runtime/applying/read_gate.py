@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from geraft.app import RaftApp
 from geraft.common.app_base import is_included_app
 from geraft.common.read_deadline import start_deadline
@@ -19,10 +21,16 @@ class ReadGate:
 
     The applier closes and opens the gate, and any thread reads through it. While the gate is closed, the node loop
     holds new reads back, so only the reads that were already under way wait here.
+
+    applier_step: a function that identifies what the applier is doing, or returns None while it applies nothing. It is
+    needed for the app of a user, whose reads may wait for a lock without a time limit.
     """
 
-    def __init__(self, app: RaftApp) -> None:
+    def __init__(self, app: RaftApp, applier_step: Callable[[], object] | None = None) -> None:
         self._app = app
+        self._applier_step = applier_step
+        self._running: dict[object, object] = {}
+        """For each running query, the applier's step at its start."""
         self._changes = 0  # odd while the gate is closed
         self.is_closed = False  # no property, as each read looks at it
 
@@ -47,7 +55,8 @@ class ReadGate:
                 self._wait_until_open()
                 continue
             try:
-                answer = self._app.process_read(request)
+                step = self._applier_step
+                answer = self._app.process_read(request) if step is None else self._read_noted(request, step)
             except Exception as error:
                 if self._changes == changes:
                     raise
@@ -55,6 +64,22 @@ class ReadGate:
             else:
                 if self._changes == changes:
                     return answer
+
+    def _read_noted(self, request: bytes, applier_step: Callable[[], object]) -> bytes:
+        query = object()
+        try:
+            self._running[query] = applier_step()
+            return self._app.process_read(request)
+        finally:
+            self._running.pop(query, None)
+
+    def are_all_behind_applier(self) -> bool:
+        """Return whether queries are running, and all began during the applier's present step. Any thread.
+
+        A query that began earlier may hold the lock for which the applier waits.
+        """
+        step = self._applier_step and self._applier_step()
+        return step is not None and set(self._running.copy().values()) == {step}
 
     def _wait_until_open(self) -> None:
         deadline = start_deadline.get() or monotonic() + time_limits.call_seconds

@@ -25,6 +25,8 @@ SNAPSHOT_AGAIN_SECONDS_MAX = 300.0
 STUCK_SECONDS = 60.0
 """Time for which the app must be stuck at an entry before the status gives advice on an entry that no node can
 apply."""
+BLOCKING_SECONDS = 0.5
+"""Time for which the app must be stuck at an entry before the status sends waiting reads to other members."""
 
 
 class Watchdog:
@@ -67,6 +69,11 @@ class Watchdog:
         if error and silent_seconds >= STUCK_SECONDS and (way_out := self._applier.way_out):
             error += f". {way_out}"
         return error
+
+    @property
+    def is_blocking_reads(self) -> bool:
+        """Whether the app has stalled, and the running queries seem to wait for it. Any thread."""
+        return self.app_silent_seconds >= BLOCKING_SECONDS and self._applier.read_gate.are_all_behind_applier()
 
     @property
     def state_error(self) -> str:

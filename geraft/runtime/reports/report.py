@@ -241,6 +241,7 @@ class StatusReporter:
             fetch_size_bytes=fetch.size_bytes if fetch is not None else 0,
             explanation=explanation,
             apply_error=apply_error,
+            is_blocking_reads=parts.watchdog.is_blocking_reads,
             peers=peers,
             writes_waiting=waiting.writes,
             reads_waiting=waiting.reads,

@@ -266,6 +266,9 @@ class NodeStatus:
     backup_trial_error: str = ""
     """Why the node could not continue the continuous backup as the leader, according to its last trial. Empty if the
     trial has passed, if the node has no backup URL, or if its release is older than 0.8.0."""
+    is_blocking_reads: bool = False
+    """Whether the app has stalled on an entry, and all running queries began after that. A client then repeats its read
+    on another member. Always false before release 0.8.0, and for geraft's own apps, which return such reads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

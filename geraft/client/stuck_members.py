@@ -1,0 +1,41 @@
+"""Decides whether a read waits behind the stalled applying of a member, and should be repeated on another one.
+
+A slow query can stall the applying too, because it may hold a lock that process_write needs. Such a query must run
+once. So a read leaves its member only if the stall began before the query.
+"""
+
+from __future__ import annotations
+
+from geraft.client.gateway import Gateway
+from geraft.errors import GeraftError
+from geraft.pb import geraft_pb2 as pb
+from geraft.threads.native import monotonic
+from geraft.threads.signal_handlers import raise_interrupt
+
+EARLIER_STALL_SECONDS = 4.75
+"""Releases before 0.8.0 report a stall in apply_error after five seconds, and may date it one tick too early. So a
+stall that they report within this time after a read was sent is older than that read."""
+
+
+def should_leave(gateway: Gateway, address: str, sent_at: float, deadline: float, *, may_leave_leader: bool) -> bool:
+    """Return whether a read that was sent at sent_at waits behind a stall, and another member could answer it.
+
+    If so, the gateway avoids the member for a while. Blocks until the deadline at most, and returns False if the status
+    does not arrive.
+    """
+    try:
+        status = gateway.requests.ask(address, "Status", pb.StatusReq(), pb.StatusRep, deadline)
+    except GeraftError as error:
+        raise_interrupt(error)
+        return False
+    if status.HasField("is_blocking_reads"):
+        is_stuck = status.is_blocking_reads
+    else:
+        is_stuck = bool(status.apply_error) and monotonic() - sent_at < EARLIER_STALL_SECONDS
+    if not is_stuck or (status.role == "leader" and not may_leave_leader):
+        return False
+    view = gateway.view
+    if all(view.is_stuck(peer.address) or peer.address in view.unreachable_since for peer in status.peers):
+        return False
+    view.note_stuck(address)
+    return True
