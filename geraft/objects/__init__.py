@@ -30,6 +30,7 @@ lazy_set_up     recognises the functions that set a global variable at its first
 carried_variables  CarriedVariables: puts these variables into snapshots, and sets them at an installation
 declaration     finds the variables that a class lists in replicated_variables
 declared_variables  DeclaredVariables: treats the listed variables as part of the state
+variable_checksums  VariableChecksums: compares the listed variables between nodes, and in a replay
 shared_values   the values that these variables share with the object
 name_guard      NameGuard: refuses the data of a class with another name
 replay_check    ReplayCheck: compares a replay with the outcomes of the first run

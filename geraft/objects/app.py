@@ -70,7 +70,9 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         if self._own_hash.is_defined:
             self.state_hash_version = getattr(kind, "state_hash_version", 1)
             self.state_hash = self._hash_state  # type: ignore[method-assign]  # otherwise there is no hash
-        self._digests = StateDigests(self._own_hash.try_hash, self.state_hash_version)
+        self._digests = StateDigests(
+            self._own_hash.try_hash, self.state_hash_version, self._user_code.variable_checksums
+        )
         self.state_hash_version ^= live.state._geraft_hash_variant()  # only between nodes: a replay is still compared
         self._check = ReplayCheck(live.name, self._digests)
         self._undo = UndoLog(live, self._dispatcher, self._check)
@@ -343,6 +345,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             self._undo.reset(snapshot)
             self._copier.reset(snapshot)
             self._geraft_user_class.begin_state()
+            self._digests.begin_variables()
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
         raise NotImplementedError(

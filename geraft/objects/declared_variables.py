@@ -23,6 +23,7 @@ from geraft.objects.outer_state import OuterState, Variable
 from geraft.objects.shared_values import Link, find_links, holds_any
 from geraft.objects.snapshots import check_unshared, has_snapshot_methods, is_mutable
 from geraft.objects.values import PLAIN, Unserializable
+from geraft.objects.variable_checksums import VariableChecksums
 
 log = Logger(__name__)
 
@@ -60,6 +61,7 @@ class _Shared:
     """
 
     initial: VariablesCopy
+    checksums: VariableChecksums
 
     def __init__(self, outer: OuterState, keys: list[Key]) -> None:
         self.outer = outer
@@ -103,6 +105,9 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
                 self.encode_values()
             except Unserializable as error:
                 raise ConfigError(f"a {kind.__name__} can't be kept in snapshots: {error}") from None
+            shared.checksums = VariableChecksums(
+                {key: self._outer.first_dict(self._variable_of(*key)) for key in self.keys}
+            )
             self._warn_of_other_classes(kind)
 
     def check_program(self, kind: type, make: Callable[[], object]) -> None:
@@ -256,6 +261,10 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
 
     def _can_place(self, variable: Variable) -> bool:
         return True  # even if a command has deleted it
+
+    def compute_checksums(self) -> dict[str, int]:
+        """Return the checksums by which the variables are compared with those of another node, or of an earlier run."""
+        return self._shared.checksums.compute(self._present_values())
 
     # Copies in memory
 

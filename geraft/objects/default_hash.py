@@ -1,8 +1,8 @@
 """The default state hash, for an object whose class does not define state_hash().
 
 A rolling upgrade that adds or removes an attribute or a dataclass field must not be reported as a divergence. So the
-version number of the hash is derived from the names of the initial attributes, and fields that have their default
-values are not hashed.
+version number of the hash is derived from the names of the initial attributes and of the declared variables, and fields
+that have their default values are not hashed.
 """
 
 from __future__ import annotations
@@ -46,6 +46,12 @@ def hash_attributes(state: Any, make: Callable[[], Any], checksums: dict[str, in
     return version + digest.digest()
 
 
+def add_variables(hash: bytes, checksums: dict[str, int]) -> bytes:
+    """Extend a result of hash_attributes by the checksums of the declared variables (variable_checksums.py)."""
+    version = b"\xff" + blake2b(hash[:4] + pack(sorted(checksums)), digest_size=3).digest()
+    return version + blake2b(hash + pack(sorted(map(list, checksums.items()))), digest_size=16).digest()
+
+
 def checksum_of(name: str, value: Any, on_piece: Callable[[bytes], object] = len) -> int:
     """Return the CRC-32 of an attribute in its comparable encoding, and pass each piece of that to on_piece."""
     checksum = 0
@@ -60,8 +66,13 @@ def _is_same(value: Any, other: Any) -> bool:
 
 
 def pack_comparably(value: Any) -> bytes:
-    packed: bytes = msgpack.Packer(default=_plain_form, strict_types=True, buf_size=1024).pack(value)
-    return packed
+    return new_comparable_packer()(value)
+
+
+def new_comparable_packer() -> Callable[[Any], bytes]:
+    """Return a function like pack_comparably that is faster for many values. It is for one thread."""
+    packer: Callable[[Any], bytes] = msgpack.Packer(default=_plain_form, strict_types=True, buf_size=1024).pack
+    return packer
 
 
 def _plain_form(value: Any) -> Any:

@@ -95,17 +95,18 @@ class ReplicatedObject:
     same list, for example, each has its own list after the snapshot is restored. If time_passed raises, the error is
     logged and its changes are undone.
 
-    State checks: If the class has no state_hash(), the nodes compare hashes of the object's attributes. They do so only
-    after new entries or a restart. Two comparisons are at least ten election timeouts apart. Hashing takes at most 1%
-    of the leader's time. Computing a hash delays writes about as long as making a snapshot does. Two nodes are not
-    compared if their versions of the class set different attributes in __init__. state_check_entries=0 turns the checks
-    off.
+    State checks: If the class has no state_hash(), the nodes compare hashes of the object's attributes and, from
+    feature level 7 on, of its declared variables. They do so only after new entries or a restart. Two comparisons are
+    at least ten election timeouts apart. Hashing takes at most 1% of the leader's time. Computing a hash delays writes
+    about as long as making a snapshot does. Two nodes are not compared if their versions of the class set different
+    attributes in __init__, declare different variables, or give a declared dict different initial keys.
+    state_check_entries=0 turns the checks off.
 
     Edits of the class: After a crash, a node replays the entries since its last snapshot. It raises ClassEdited if a
     replayed command has a different result or error than when it first ran (docs/objects.md). The comparison ignores
-    the text of error messages. For a small object, the node also compares the object's attributes after each batch of
-    entries. It does so only while that check takes at most 0.5% of the node's time. Attributes that were added or
-    removed are ignored, and so are all attributes of a class with its own snapshot().
+    the text of error messages. For a small object, the node also compares the attributes and the declared variables
+    after each batch of entries. It does so only while that check takes at most 0.5% of the node's time. Attributes and
+    variables that were added or removed are ignored, and so are all attributes of a class with its own snapshot().
 
     Extra snapshots: A node makes a snapshot when it stops, so that it need not replay old commands after you have
     edited the class. It also makes an idle snapshot when no command of the class has run for two seconds. If the state

@@ -57,6 +57,10 @@ class UserCode:
     def has_unreported_variables(self) -> bool:
         return self.is_searched and len(self.outer.changed) > self._reported_count
 
+    def variable_checksums(self) -> dict[str, int]:
+        """Return the checksums of the declared variables. The caller holds the object's lock."""
+        return self.declared.compute_checksums() if self.declared else {}
+
     def report_variables(self) -> None:
         """Log the variables outside the object that commands have changed. The caller holds the object's lock."""
         self._reported_count = len(self.outer.changed)

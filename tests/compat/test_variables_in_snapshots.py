@@ -65,6 +65,34 @@ def test_release_070_finds_the_declared_variables_in_a_present_snapshot(tmp_path
     assert [run(source, *arguments).strip() for source in (present, earlier)] == [b"1 1", b"2 2"]
 
 
+HASH = """
+import geraft
+from geraft.runtime.extension import extension_of
+from geraft.testing.memory import MemoryCluster
+
+STOCK = dict(tea=10)
+
+class Shop(geraft.ReplicatedObject, replicated_variables=["STOCK"]):
+    def __init__(self):
+        self.buyers = {"ann", "bob"}
+
+cluster = MemoryCluster(Shop, feature_level=6)
+print(extension_of(cluster.app)._checks.default_hash().hex())
+"""
+
+
+def test_rule_18_hash_at_level_6_is_that_of_release_070(export: Export) -> None:
+    assert run(Path(geraft.__file__).parent.parent, "-c", HASH) == run(export("a900b93", "geraft"), "-c", HASH)
+
+
+def test_release_070_replays_the_outcome_record_with_declared_variables(tmp_path: Path, export: Export) -> None:
+    earlier, present = export("a900b93", "geraft"), Path(geraft.__file__).parent.parent
+    declared = SHOP.format(base='geraft.ReplicatedObject, replicated_variables=["Shop.calls"]', level=6)
+    crashing = declared.replace("shop.node.take_snapshot()", "sys.stdout.flush(); import os; os._exit(0)")
+    arguments = "-c", crashing, tmp_path / "n1", *free_addresses(1)
+    assert [run(source, *arguments).strip() for source in (earlier, present, earlier)] == [b"1 1", b"2 2", b"3 3"]
+
+
 LAZY_SHOP = """
 import sys, geraft
 

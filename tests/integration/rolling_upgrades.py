@@ -62,8 +62,9 @@ def environment_of(source: Path) -> dict[str, str]:
 class Node:
     """One `geraft serve` of any release."""
 
-    def __init__(self, id: str, directory: Path, bootstrap: str) -> None:
+    def __init__(self, id: str, directory: Path, bootstrap: str, app: str = "journal:Journal") -> None:
         self.id = id
+        self._app = app
         self.log_path = directory / f"{id}.log"
         self._directory = directory / id
         self._bootstrap = bootstrap
@@ -72,7 +73,7 @@ class Node:
     def start(self, source: Path, *settings: str) -> None:
         """Start it with the geraft of these sources, and block until it is ready."""
         options = ["--id", self.id, "--data-dir", str(self._directory), "--bootstrap", self._bootstrap]
-        options += ["--app", "journal:Journal", "--log-level", "info"]
+        options += ["--app", self._app, "--log-level", "info"]
         options += [part for setting in settings for part in ("--set", setting)]
         with self.log_path.open("a") as log:
             self._process = subprocess.Popen(

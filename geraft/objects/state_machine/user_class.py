@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from geraft.common.versions import HASHED_VARIABLES_LEVEL
 from geraft.errors import SnapshotFailed
-from geraft.objects.default_hash import hash_attributes
+from geraft.objects.default_hash import add_variables, hash_attributes
 from geraft.objects.name_guard import NameGuard
 from geraft.objects.omitted import omit_instructions
 from geraft.objects.replay_check import NO_STEP, ReplayCheck
@@ -64,7 +65,7 @@ class UserClassChecks:
         self.name_guard = NameGuard(live.kind)
         self.make_adapter = live.kind._geraft_make_adapter
         self.has_user_code = bool(user_code)
-        self.default_hash = None if has_own_hash else self._hash_attributes
+        self.default_hash = None if has_own_hash else self._hash_state
         self.describe_variables = user_code.describe_variables
         self.expect = check.expect
         self.take_missing_method = take_missing_method
@@ -127,16 +128,20 @@ class UserClassChecks:
     def _digest_state(self) -> None:
         state = self._live.state
         of_attributes = {} if self._user_code.has_snapshot else self._digests.of_attributes(state)
-        self._check.note_digests(of_attributes | self._digests.of_own_hash(state))
+        self._check.note_digests(of_attributes | self._digests.of_variables() | self._digests.of_own_hash(state))
 
-    def _hash_attributes(self) -> bytes | None:
+    def _hash_state(self) -> bytes | None:
         live = self._live
         with live.lock:
             self._undo.roll_back_if_half_changed()
+            of_variables = self._user_code.variable_checksums()
+            self._check.note_digests(self._digests.of_checksums(of_variables))
             checksums: dict[str, int] = {}
             hash = hash_attributes(live.state, live.make, checksums)
             if hash is not None and live.is_plain:
                 self._check.note_digests(self._digests.of_checksums(checksums))
+            if hash is not None and of_variables and live.context.feature_level >= HASHED_VARIABLES_LEVEL:
+                return add_variables(hash, of_variables)
             return hash
 
     # Snapshots that spare a replay
