@@ -239,6 +239,7 @@ def open(
         backup=backup,
         opener=_opener,
         check_node=check_node,
+        app_modules=("geraft.pages.extension",) if apps.kind is not None else (),
         stop_timeout_seconds=(config or Config()).stop_timeout_seconds,
     ).start()
     edit_check.on_opened(node, may_run_node=role != "attach")

@@ -118,6 +118,19 @@ def test_process_beside_the_node_loads_neither_core_nor_runtime(program: str, ro
     assert not loaded & {"geraft.objects.app", "geraft.pages.app", "geraft.transport.serving.server"}
 
 
+def test_command_that_lasts_imports_the_node_before_any_takeover(running: Place) -> None:
+    program = """
+import threading
+from geraft.common.time_limits import time_limits
+time_limits.local_short_command_seconds = 0.0
+is_importing = threading.Event()
+sys.addaudithook(lambda event, given: event == "import" and given[0] == "geraft.core.raft" and is_importing.set())
+query()
+assert is_importing.wait(60)
+"""
+    assert "geraft.pages.app" in loaded_by(AS_COMMAND + DJANGO + program, running)
+
+
 def test_check_of_a_database_loads_neither_client_nor_structures(unused: Place) -> None:
     loaded = loaded_by(AS_COMMAND + SETTINGS + SETUP + "call_command('check')", unused)
     assert "geraft_django.db.base" in loaded

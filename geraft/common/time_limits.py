@@ -153,6 +153,8 @@ class TimeLimits:
     local_takeover_seconds: float = 1.0
     """Time limit for this process's gevent hub to start the takeover greenlet. After it, the lock is released for
     another process."""
+    local_short_command_seconds: float = 2.0
+    """Time after which an attached command no longer counts as short, and imports the node for a takeover."""
     local_hand_over_seconds: float = 5.0
     """How long geraft.open waits for a less suitable process to hand the node over."""
     local_replay_seconds: float = 5.0

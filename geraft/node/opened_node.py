@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
+from importlib import import_module
 from typing import Any, Self, cast
 
 import geraft.common.same_release  # noqa: F401
@@ -53,6 +54,7 @@ from geraft.storage.disk import DiskStorage
 from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
 from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of, is_held, take_claim
 from geraft.threads.backends import ThreadBackend, user_code_backend
+from geraft.threads.late_imports import late_import
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
 from geraft.threads.process_exit import prepare_exit
 from geraft.threads.waiters import check_timeout, sleep
@@ -161,6 +163,7 @@ class OpenedNode(NodeMethods):
         opener: Opener | None = None,
         check_node: Callable[[DiskStorage], object] | None = None,
         stop_timeout_seconds: float = 0.0,
+        app_modules: Iterable[str] = (),
     ) -> None:
         """Create the object without starting the node.
 
@@ -176,6 +179,7 @@ class OpenedNode(NodeMethods):
         opener: the origin of the settings, if they are those of a site.
         check_node: a function that raises the errors of make_node, but does not load the code of a node.
         stop_timeout_seconds: the time for which the last user of a node process waits for that process.
+        app_modules: the modules that the app imports when its node is created.
 
         The other arguments are the same as for geraft.open.
         """
@@ -190,6 +194,7 @@ class OpenedNode(NodeMethods):
         self._make_node = make_node
         self._check_node = check_node or make_node
         self._stop_timeout_seconds = stop_timeout_seconds
+        self._app_modules = app_modules
         self._make_moved_node = make_moved_node
         self._addresses = tuple(address for address in addresses if not address.endswith(":0"))
         self._role = role
@@ -658,6 +663,9 @@ class _NodeAccess(RouteSlot):
             self._listener = SignalListener(self._opened, partial(_ask_signals, route), self._is_attached, threads)
             if may_own:
                 self._become_candidate()
+                if self._unstarted_node is None and self._opened._launcher is None:
+                    wait = partial(_import_unless_short, self._opened._app_modules, self._watching, threads)
+                    start_native_thread(wait, name="geraft wait for imports")
                 self.candidacy.ask_if_preferred(min(time_limits.local_hand_over_seconds, self._opened.timeout_seconds))
         return self
 
@@ -715,6 +723,25 @@ class _NodeAccess(RouteSlot):
         if self.client is not None:  # also after a takeover, as earlier calls may still wait there
             self.client.close()
         self.leave(timeout_seconds)
+
+
+def _import_unless_short(app_modules: Iterable[str], until_stop: Any, threads: ThreadBackend) -> None:
+    """Import the node once an attached command has run for a while, so that a takeover does not wait for imports.
+
+    until_stop: a lock that is released when the process stops using the node.
+    """
+
+    def import_node() -> None:
+        with late_import():
+            for name in (*app_modules, "geraft.node.local_route"):
+                import_module(name)
+
+    if until_stop.acquire(True, time_limits.local_short_command_seconds):
+        with suppress(RuntimeError):  # stop() was called again
+            until_stop.release()
+    else:
+        with suppress(NodeStopped):  # the interpreter is ending
+            threads.start(import_node, name="geraft imports")
 
 
 def _ask_signals(route: DirectoryRoute, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
