@@ -18,7 +18,7 @@ Every row has a checksum, so damaged data is refused and never served. Two kinds
 
 SQLite checks its WAL itself, but treats a damaged frame as a write that a crash has torn, and drops all later frames.
 To distinguish damage from a torn write, each write stores its sequence number, the stamp, in `log` or `checkpoint`
-(write_numbers.py).
+(write_numbers.py). The stamps also reveal a WAL that is older than PATH, or of another log.
 
 If a B-tree page loses its last rows, the log merely looks shorter. The last entry recorded in `checkpoint` reveals that
 loss.
@@ -47,6 +47,7 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
     StorageCorrupt,
+    StorageError,
     StorageForeign,
 )
 from geraft.files import (
@@ -98,7 +99,7 @@ from geraft.storage.transitions import (
     check_no_gap,
     resolve_overlaps,
 )
-from geraft.storage.write_numbers import CHUNK_BYTES, WriteNumber, newest_in, read_chunks
+from geraft.storage.write_numbers import CHUNK_BYTES, WriteNumber, contains_stamp, newest_in, read_chunks
 
 log = Logger(__name__)
 
@@ -170,6 +171,8 @@ SELECT_SNAPSHOTS: Final = (
     "SELECT snapshot_index, term, size_bytes, bytes_checksum, configuration_index, configuration, sessions, checksum"
     " FROM snapshots ORDER BY snapshot_index"
 )
+SELECT_STAMPS: Final = ("SELECT stamp FROM checkpoint", "SELECT stamp FROM log ORDER BY first_index DESC LIMIT 1")
+"""Queries for the two places in which the stamp of the last write can be."""
 SELECT_BATCHES: Final = "SELECT first_index, last_index, term, kind, checksum, entries FROM log "
 SELECT_RANGE: Final = (
     SELECT_BATCHES + "WHERE first_index >= ifnull((SELECT max(first_index) FROM log WHERE first_index <= ?), 0)"
@@ -265,7 +268,7 @@ class SqliteStorage(DiskStorage):
 
     def _migrate(self, version: int) -> None:
         """Migrate the store to INITIAL_FORMAT atomically. The old data stays on disk until the change is durable."""
-        self._check_wal_header()
+        self._check(tables=False)
         with contextlib.closing(self._connect("rw")) as writer:
             writer.execute("PRAGMA synchronous = FULL")
             writer.execute("PRAGMA fullfsync = ON")
@@ -324,6 +327,10 @@ class SqliteStorage(DiskStorage):
             if is_due and self._failure is None and disk_space(self.path).has_room(used_bytes, frees_more=True):
                 writer.execute("PRAGMA temp_store = MEMORY")
                 self._execute_with_retries(writer, "VACUUM")
+                self._sync_in_full()
+                # VACUUM moves all pages but stores no stamp, so an earlier copy of the WAL would still seem current.
+                self._execute_with_retries(writer, UPDATE_STAMP, (self._last_write.next.stamp,))
+                self._last_write = self._last_write.next
                 self._sync_in_full()
                 self._wal_bytes += used_bytes
                 self._checkpoint(writer, self._open_state().last_entry.index)
@@ -751,11 +758,7 @@ class SqliteStorage(DiskStorage):
                 f" tables describe another log (base {base.index}, checkpoint {checkpoint_index}, terms from"
                 f" {starts[:1]} to {starts[-1:]})"
             )
-        stamps = reader.execute(
-            "SELECT stamp FROM checkpoint UNION ALL"
-            " SELECT * FROM (SELECT stamp FROM log ORDER BY first_index DESC LIMIT 1)"
-        )
-        writes = [WriteNumber.of(stamp) for (stamp,) in stamps]
+        writes = [WriteNumber.of(stamp) for select in SELECT_STAMPS for (stamp,) in reader.execute(select)]
         if None in writes or len({write.series for write in writes if write}) != 1:
             raise self._corrupt("the sequence numbers of its writes are damaged")
         self._last_write = max(write for write in writes if write)
@@ -841,44 +844,88 @@ class SqliteStorage(DiskStorage):
         finally:
             os.close(descriptor)
 
-    def _check(self) -> None:
-        """Raise StorageError if the store is damaged. Changes nothing."""
+    def _check(self, *, tables: bool = True) -> None:
+        """Raise StorageError if the store is damaged, or if its WAL does not belong to it. Changes nothing.
+
+        tables: False for a store of an earlier format, whose tables can be checked only after the migration.
+        """
         self._check_wal_header()
-        of_file = self._checkpoint_without_wal()
+        of_file = self._last_write_without_wal()
         with contextlib.ExitStack() as stack:
             # Closed after the connection: closing a descriptor drops SQLite's locks on the file.
             wal_index = stack.enter_context(contextlib.ExitStack())
             # Closing a read-only connection writes nothing.
             reader = stack.enter_context(contextlib.closing(self._connect("ro")))
-            self._inspect(reader)
+            end = self._accepted_wal_end(reader, wal_index)
+            has_only_other_writes = False
+            if end and of_file is not None:
+                newest = newest_in(read_chunks(self.path + "-wal", 0, end), of_file)
+                self._check_wal_continues(of_file, newest, end)
+                has_only_other_writes = not newest
+            if not tables:
+                return
             try:
-                descriptor = open_file(self.path + "-shm", os.O_RDONLY)
-            except FileNotFoundError:
-                return  # no WAL either
-            wal_index.callback(os.close, descriptor)
-            (frames,) = struct.unpack_from("=I", os.pread(descriptor, 20, 0).ljust(20, b"\0"), 16)
-            self._check_wal(32 + frames * (24 + PAGE_BYTES) if frames else 0)
-            self._check_wal_continues(of_file, _checkpoint_write(reader))
+                self._inspect(reader)
+            except (StorageError, sqlite3.DatabaseError) as error:
+                if has_only_other_writes:
+                    raise self._wrong_wal(StorageForeign) from error
+                raise
+            self._check_wal(self._last_write, end)
 
-    def _checkpoint_without_wal(self) -> WriteNumber | None:
-        """Return the number in the table `checkpoint` of the file alone; None if a crash has left it unreadable."""
+    def _accepted_wal_end(self, reader: sqlite3.Connection, closing: contextlib.ExitStack) -> int:
+        """Return the offset at which the part of the WAL that SQLite accepts ends; 0 if it accepts nothing.
+
+        closing: receives the descriptor of the WAL index.
+
+        Source: https://www.sqlite.org/walformat.html, section 2.1.
+        """
+        try:
+            reader.execute("PRAGMA user_version").fetchall()  # makes SQLite read the WAL
+        except sqlite3.OperationalError:
+            raise
+        except sqlite3.DatabaseError:
+            pass  # A wrong WAL may be the cause. Any other damage is found again with the tables.
+        try:
+            descriptor = open_file(self.path + "-shm", os.O_RDONLY)
+        except FileNotFoundError:
+            return 0  # no WAL either
+        closing.callback(os.close, descriptor)
+        (frames,) = struct.unpack_from("=I", os.pread(descriptor, 20, 0).ljust(20, b"\0"), 16)
+        return 32 + frames * (24 + PAGE_BYTES) if frames else 0
+
+    def _last_write_without_wal(self) -> WriteNumber | None:
+        """Return the newest write in the file alone; None in format 1, or if a crash has left the file unreadable."""
+        writes: list[WriteNumber | None] = []
         uri = f"file:{quote(os.fsencode(self.path))}?immutable=1"
         with contextlib.suppress(sqlite3.Error, UnicodeError), contextlib.closing(connect(uri, uri=True)) as reader:
-            return _checkpoint_write(reader)
-        return None
+            for select in SELECT_STAMPS:
+                writes += [WriteNumber.of(stamp) for (stamp,) in reader.execute(select)]
+        return max(filter(None, writes), default=None)
 
-    def _check_wal_continues(self, of_file: WriteNumber | None, with_wal: WriteNumber | None) -> None:
-        """Raise StorageError if the WAL is older than the file, or of another log. SQLite would apply any WAL."""
-        if of_file is None or with_wal is None:
-            return
-        if with_wal.series != of_file.series or with_wal.number < of_file.number:
-            # A WAL also seems older if its end is damaged.
-            kind = StorageCorrupt if with_wal.series == of_file.series else StorageForeign
-            raise kind(
-                f"{self.path}-wal belongs to another log, or is older than {self.path}, and would overwrite it. If"
-                f" {self.path} is the right file, move {self.path}-wal away, and keep it",
-                path=self.path,
-            )
+    def _check_wal_continues(self, of_file: WriteNumber, newest: int, end: int) -> None:
+        """Raise StorageError if the WAL is older than the file, or of another log. SQLite would apply any WAL.
+
+        newest: the number of this store's last write in the accepted part of the WAL, which ends at `end`; 0 for none.
+
+        A write reaches the file only through the WAL, and the WAL starts over only with a later write. So the right WAL
+        has the file's last write or a later one, unless only a SQL tool has written to it. The tables can't show that,
+        because a WAL need not contain a page of any particular table.
+        """
+        wal = self.path + "-wal"
+        if not newest:
+            if contains_stamp(read_chunks(wal, 0, end)):
+                raise self._wrong_wal(StorageForeign)
+        elif newest < of_file.number:
+            if newest_in(read_chunks(wal, end), of_file) > of_file.number:  # The WAL is not old, but damaged.
+                self._check_wal(of_file, end)
+            raise self._wrong_wal(StorageCorrupt)
+
+    def _wrong_wal(self, kind: type[StorageError]) -> StorageError:
+        return kind(
+            f"{self.path}-wal belongs to another log, or is older than {self.path}, and would overwrite it. If"
+            f" {self.path} is the right file, move {self.path}-wal away, and keep it",
+            path=self.path,
+        )
 
     def _check_wal_header(self) -> None:
         """Raise StorageCorrupt if the WAL header is damaged, in which case SQLite would ignore the whole WAL.
@@ -888,11 +935,12 @@ class SqliteStorage(DiskStorage):
         with contextlib.suppress(FileNotFoundError), open(self.path + "-wal", "rb") as wal:
             header = wal.read(33)
             if len(header) > 32 and not has_wal_checksum(header[:32]):
-                raise self._corrupt("the header of its WAL is damaged, so the newest entries are lost")
+                raise self._corrupt(f"the header of its WAL is damaged, so the newest entries in {wal.name} are lost")
 
-    def _check_wal(self, end: int) -> None:
+    def _check_wal(self, stored: WriteNumber, end: int) -> None:
         """Raise StorageCorrupt if SQLite has dropped synced writes from the WAL.
 
+        stored: the last write in the tables.
         end: the offset at which the part of the WAL that SQLite accepted ends.
 
         The number of the last valid write is read from the accepted part of the WAL, not from the tables. The tables
@@ -901,13 +949,13 @@ class SqliteStorage(DiskStorage):
         """
         wal = self.path + "-wal"
         with contextlib.suppress(FileNotFoundError):
-            last = newest_in(read_chunks(wal, 0, end), self._last_write)
-            last = last or self._last_write.number  # SQLite accepted nothing, or only writes of a SQL tool
-            newest = newest_in(read_chunks(wal, end), self._last_write)
+            last = newest_in(read_chunks(wal, 0, end), stored)
+            last = last or stored.number  # SQLite accepted nothing, or only writes of a SQL tool
+            newest = newest_in(read_chunks(wal, end), stored)
             if newest > last + 1:
                 raise self._corrupt(
                     f"its WAL is readable only up to write {last} but also contains write {newest}, so the newest"
-                    " entries or votes are lost"
+                    f" entries or votes in {wal} are lost"
                 )
 
     # Errors ----------------------------------------------------------------------------------------------------------
@@ -923,12 +971,6 @@ class SqliteStorage(DiskStorage):
         if advice is None or code in DAMAGE_ERRORS:
             return self._corrupt(f"{doing}: {error}")
         return self._failed(doing, error, advice)
-
-
-def _checkpoint_write(reader: sqlite3.Connection) -> WriteNumber | None:
-    """Return the number of the write that has last changed the table `checkpoint`."""
-    rows = reader.execute("SELECT stamp FROM checkpoint").fetchall()
-    return WriteNumber.of(rows[0][0]) if rows else None
 
 
 def _row_of(batch: EntryBatch, stamp: bytes) -> BatchRow:

@@ -8,6 +8,7 @@ number of the last readable write. If the WAL also contains write N + 2 or a lat
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple, Self
 from zlib import crc32
@@ -15,6 +16,8 @@ from zlib import crc32
 SERIES_BYTES: Final = 8
 STAMP_BYTES: Final = SERIES_BYTES + 8 + 4
 CHUNK_BYTES: Final = 1024 * 1024
+_POSSIBLE_NUMBER: Final = re.compile(rb"\0(?=\0)(?!\0{7})")
+"""Matches the start of eight bytes that encode a number from 1 to 2**48 - 1."""
 
 
 class WriteNumber(NamedTuple):
@@ -64,12 +67,25 @@ def newest_in(chunks: Iterable[bytes], last: WriteNumber) -> int:
 
     last: any write number of the store. Only numbers of the same series count.
     """
-    newest, kept = 0, b""
+    return max(map(last.newest_in, _overlapping(chunks)), default=0)
+
+
+def contains_stamp(chunks: Iterable[bytes]) -> bool:
+    """Return whether a file, given in chunks, contains the stamp of a write to any store. Slower than newest_in."""
+    return any(
+        WriteNumber.of(content[found.start() - SERIES_BYTES : found.start() + STAMP_BYTES - SERIES_BYTES]) is not None
+        for content in _overlapping(chunks)
+        for found in _POSSIBLE_NUMBER.finditer(content, SERIES_BYTES)
+    )
+
+
+def _overlapping(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield each chunk behind the end of the previous one, in which a stamp may have begun."""
+    kept = b""
     for chunk in chunks:
         content = kept + chunk
-        newest = max(newest, last.newest_in(content))
-        kept = content[1 - STAMP_BYTES :]  # a stamp may continue in the next chunk
-    return newest
+        yield content
+        kept = content[1 - STAMP_BYTES :]
 
 
 def read_chunks(path: str, start: int = 0, end: int | None = None) -> Iterator[bytes]:

@@ -1,0 +1,151 @@
+"""A WAL that is older than its log, or of another log, is refused by name, and the log stays as it is."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import sqlite3
+import tarfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from storage_batches import UNLIMITED, commands
+
+from geraft.cli import main
+from geraft.core.entries import Ballot
+from geraft.core.snapshots import Snapshot
+from geraft.errors import StorageCorrupt, StorageForeign
+from geraft.storage import Identity, SqliteStorage
+from geraft.storage import sqlite as sqlite_store
+from geraft.testing.storage_suite import membership
+
+pytestmark = pytest.mark.slow
+
+REFUSAL = r"move \S+log\.db-wal away"
+
+
+def new_store(directory: Path) -> SqliteStorage:
+    storage = SqliteStorage(directory / "log.db", synchronous="OFF")
+    storage.open()
+    storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
+    return storage
+
+
+def wal_of(storage: SqliteStorage) -> bytes:
+    return Path(f"{storage.path}-wal").read_bytes()
+
+
+def snapshot_at(storage: SqliteStorage) -> Snapshot:
+    state = storage._open_state()
+    index, configuration = state.configurations[-1]
+    return Snapshot(
+        last_entry=state.last_entry, configuration=configuration, configuration_index=index, size_bytes=1, checksum=0
+    )
+
+
+def write_history(directory: Path, seed: int, steps: int) -> list[bytes]:
+    """Write a log of appends, votes, truncations and compactions, and close it. Return its WAL after each step."""
+    chance, storage, term, wals = random.Random(seed), new_store(directory), 1, []
+    for _ in range(steps):
+        state, step = storage._open_state(), chance.random()
+        last = state.last_entry.index
+        if step < 0.1:
+            term += 1
+            storage.write(Ballot(term, "n1"), [])
+        elif step < 0.2 and last > max([1, *(snapshot.index for snapshot in state.snapshots)]):
+            term += 1
+            storage.write(Ballot(term), [commands(term, last, last)])
+        elif step < 0.3 and last > state.base.index:
+            storage.record_snapshot(snapshot_at(storage))
+            storage.compact(last, UNLIMITED)
+        else:
+            storage.write(None, [commands(term, last + 1, last + 1, chance.choice((10, 10, 3000, 40_000)))])
+        wals.append(wal_of(storage))
+    storage.write(None, [commands(term, storage._open_state().last_entry.index + 1, last + 3)])
+    storage.close()
+    return wals
+
+
+def check_refused(path: Path, wal: bytes, kind: type[Exception]) -> None:
+    before = path.read_bytes()
+    Path(f"{path}-wal").write_bytes(wal)
+    with pytest.raises(kind, match=REFUSAL):
+        SqliteStorage(path).open()
+    assert path.read_bytes() == before
+    assert Path(f"{path}-wal").read_bytes() == wal
+    Path(f"{path}-wal").unlink()
+
+
+@pytest.fixture
+def small_wal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the WAL start over, and the file shrink, many times in a short history."""
+    monkeypatch.setattr(sqlite_store, "WAL_BYTES_MAX", 128 * 1024)
+    monkeypatch.setattr(sqlite_store, "AHEAD_BYTES", 16 * 1024)
+    monkeypatch.setattr(sqlite_store, "REWRITTEN_BYTES_MAX", 100_000)
+
+
+@pytest.mark.usefixtures("small_wal")
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 6))])
+def test_rule_40_each_earlier_or_foreign_wal_is_refused(tmp_path: Path, seed: int) -> None:
+    path = tmp_path / "ours" / "log.db"
+    for wal in write_history(path.parent, seed, 60):
+        check_refused(path, wal, StorageCorrupt)
+    for wal in write_history(tmp_path / "theirs", seed, 60):
+        check_refused(path, wal, StorageForeign)
+    with closing(SqliteStorage(path)) as storage:
+        state = storage.open()
+        assert storage.read(state.first_index, state.last_entry.index, UNLIMITED)
+
+
+def test_old_wal_is_refused_after_a_checkpoint_by_a_sql_tool(tmp_path: Path) -> None:
+    """Unlike the store, a tool does not record its checkpoint in the table `checkpoint`."""
+    with closing(new_store(tmp_path / "running")) as storage:
+        old = wal_of(storage)
+        storage.write(None, [commands(1, 2, 5)])
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    with closing(sqlite3.connect(tmp_path / "killed" / "log.db")) as tool:
+        tool.execute("SELECT * FROM meta").fetchall()
+    check_refused(tmp_path / "killed" / "log.db", old, StorageCorrupt)
+
+
+@pytest.mark.usefixtures("small_wal")
+def test_wal_from_just_before_the_file_has_shrunk_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    wals, shrink = [], SqliteStorage._shrink
+    monkeypatch.setattr(SqliteStorage, "_shrink", lambda self, db: (wals.append(wal_of(self)), shrink(self, db)))
+    with closing(new_store(tmp_path)) as storage:
+        storage.write(None, [commands(1, 2, 2, 500_000)])
+        storage.record_snapshot(snapshot_at(storage))
+        storage.compact(2, UNLIMITED)
+    assert (tmp_path / "log.db").stat().st_size < 100_000
+    check_refused(tmp_path / "log.db", wals[0], StorageCorrupt)
+
+
+def test_wal_of_another_program_is_refused(tmp_path: Path) -> None:
+    new_store(tmp_path).close()
+    with closing(sqlite3.connect(tmp_path / "other.db")) as other:
+        other.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes (note)")
+        check_refused(tmp_path / "log.db", (tmp_path / "other.db-wal").read_bytes(), StorageForeign)
+
+
+def test_wrong_wal_is_refused_before_a_migration(tmp_path: Path) -> None:
+    with tarfile.open(Path(__file__).parent / "formats" / "sqlite-2.tar.xz") as archive:
+        content = archive.extractfile("./log")
+        assert content is not None
+        (tmp_path / "log.db").write_bytes(content.read())
+    with closing(new_store(tmp_path / "theirs")) as theirs:
+        check_refused(tmp_path / "log.db", wal_of(theirs), StorageForeign)
+
+
+RECOVER = ("recover", "--voters", "n1=127.0.0.1:7001", "--yes-i-accept-that-acknowledged-writes-may-be-lost")
+
+
+@pytest.mark.parametrize("verb", [("log", "dump"), (*RECOVER, "--data-dir")], ids=["log", "recover"])
+def test_commands_refuse_an_old_wal(tmp_path: Path, verb: tuple[str, ...]) -> None:
+    wals = write_history(tmp_path, 1, 5)
+    before = (tmp_path / "log.db").read_bytes()
+    (tmp_path / "log.db-wal").write_bytes(wals[0])
+    done = CliRunner().invoke(main, [*verb, str(tmp_path)])
+    assert done.exit_code and "log.db-wal away" in " ".join(done.output.split())
+    assert (tmp_path / "log.db").read_bytes() == before
