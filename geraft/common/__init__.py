@@ -4,6 +4,7 @@ app_base.py           the name that an app declares, and the apps within a wrapp
 lazy.py               names of a package that are imported at their first use
 environment.py        reading values from environment variables and command lines
 forks.py              a forked child closes its parent's sockets, and loads its own copy of gRPC
+sqlite_mutexes.py     a forked child unlocks the global mutexes of SQLite
 kept_sources.py       a running process keeps its release while another one is installed
 logs.py               loggers that work on every thread, and the audit log
 mod_wsgi.py           rejects what would hang in a subinterpreter of mod_wsgi

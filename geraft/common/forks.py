@@ -30,6 +30,7 @@ from gevent import monkey
 
 from geraft.common.mod_wsgi import check_main_interpreter
 from geraft.common.platform import copy_file, unshared_file
+from geraft.common.sqlite_mutexes import unlock_sqlite
 from geraft.errors import NodeForked
 
 Made = TypeVar("Made")
@@ -163,33 +164,12 @@ def _is_own_listener(address: str, port: int) -> bool:
     )
 
 
-SQLITE_MUTEXES = {"SQLITE_MUTEX_STATIC_MEM": 3, "SQLITE_MUTEX_STATIC_PRNG": 5, "SQLITE_MUTEX_STATIC_PMEM": 7}
-"""Global mutexes of SQLite that protect only statistics and random numbers, where a half-done change does no harm."""
-
-
-def _unlock_sqlite() -> None:
-    """In a forked child: unlock the SQLITE_MUTEXES, which a thread of the parent's node may have held at the fork.
-
-    Each allocation of SQLite takes one of them, so the child would hang when it opens or closes any connection.
-    """
-    module = sys.modules.get("_sqlite3")
-    if module is None or sys.platform != "linux":
-        return
-    with suppress(OSError, AttributeError):  # a Python that hides the functions of its SQLite
-        library = ctypes.CDLL(getattr(module, "__file__", None))
-        library.sqlite3_mutex_alloc.restype = ctypes.c_void_p
-        for number in SQLITE_MUTEXES.values():
-            mutex = ctypes.c_void_p(library.sqlite3_mutex_alloc(number))
-            library.sqlite3_mutex_try(mutex)  # only a locked mutex may be unlocked
-            library.sqlite3_mutex_leave(mutex)
-
-
 def _after_fork() -> None:
     global _lock
     _lock = _new_lock()  # the thread that held it does not exist here
     if _listeners or _private_descriptors:
         _close_connections_of_parent()
-    _unlock_sqlite()
+    unlock_sqlite()
     _keep_grpc_objects()
     if _used_by:
         _skip_exit_handlers_of_grpc()

@@ -10,6 +10,7 @@ spill.py        buffer for the remaining rows of a statement that was closed ear
 callbacks.py    wrappers for user-defined functions, collations and handlers
 backup.py       copies a database to another connection
 turns.py        lets threads and greenlets share a connection
+forks.py        keeps SQLite usable in a forked child
 errors.py       translates APSW's exceptions
 """
 

@@ -18,6 +18,7 @@ from gevent import getcurrent
 
 from geraft.db.adapter.callbacks import Callback, StatementObserver, Tracer
 from geraft.db.adapter.errors import call_translating
+from geraft.db.adapter.forks import keep_during_forks, protect_forked_children
 from geraft.db.adapter.statements import ParsedStatement, parse_statement
 from geraft.db.adapter.turns import Turns, call_if_idle, in_turn
 from geraft.threads.native import native_ident
@@ -29,6 +30,8 @@ LEGACY_TRANSACTION_CONTROL = -1
 
 _ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 _LARGEST_INT = 2**31 - 1
+
+protect_forked_children()
 
 
 class BaseConnection:
@@ -81,6 +84,7 @@ class BaseConnection:
         # The tracer of the last statement, which shows a subclass whether SQLite has prepared that statement yet.
         self._tracer = Tracer(None)
         self._turns = {}
+        keep_during_forks(self)
         self._db = call_translating(apsw.Connection, path, vfs=vfs, statementcachesize=cache_size)
         self._db.set_busy_timeout(timeout_ms)
         self._is_closed = self._is_released = False
