@@ -30,6 +30,7 @@ from geraft.names import ID_CHARACTERS_MAX
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_batch, encode_session_write
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.transport.serving import port
 
 MESSAGE_BYTES = 2 * MIB
 COMMAND_BYTES = MESSAGE_BYTES - ENVELOPE_BYTES
@@ -150,6 +151,40 @@ def test_server_rejects_answers_too_large_for_the_caller(nodes: dict[str, RaftNo
         with pytest.raises(Rejected, match="the answer has"):
             client.read(b"%d" % (MIB + 1))
         assert len(client.read(b"%d" % (MIB // 2))) == MIB // 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_frames", [True, False], ids=["frames", "grpc"])
+def test_answer_larger_than_the_memory_budget_gets_a_final_error_with_the_limit(
+    monkeypatch: pytest.MonkeyPatch, in_frames: bool
+) -> None:
+    config = Config(message_bytes_max=MESSAGE_BYTES, waiting_bytes_max=2 * MESSAGE_BYTES)
+    limit = config.waiting_bytes_max - 2 * (7 + 1024)  # The call itself counts twice, and its request has seven digits.
+    refusal = f"the answer has {limit + 1} bytes, more than the {limit} that waiting_bytes_max of the node allows"
+    members = dict(zip(IDS[:2], free_addresses(2), strict=True))
+    monkeypatch.setattr(port, "OWN", in_frames)
+    with ExitStack() as stack:
+        nodes = {
+            id: stack.enter_context(
+                RaftNode(
+                    to_raft_app(Sizes(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=members, config=config
+                )
+            )
+            for id in members
+        }
+        leader = nodes.pop(nodes["n1"].wait_for_leader(20))
+        (follower,) = nodes.values()
+        client = stack.enter_context(Client(leader.address, 20))
+        once = stack.enter_context(Client(leader.address, 20, exactly_once=True))
+        assert len(client.read(b"%d" % limit)) == limit
+        with pytest.raises(Rejected, match=refusal):
+            client.read(b"%d" % (limit + 1))
+        for write in (client.apply, once.apply, follower.apply):
+            with pytest.raises(AnswerLost, match=f"the write is applied, but {refusal}"):
+                write(b"%d" % (limit + 1), 20)
+        for is_write in (False, True):
+            with pytest.raises(grpc.RpcError, match=f"more than the {COMMAND_BYTES} that message_bytes_max"):
+                by_rpc(leader.address, b"%d" % (limit + 1), is_write)
 
 
 def test_command_too_large_for_one_member_is_rejected() -> None:

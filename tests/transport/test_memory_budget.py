@@ -267,6 +267,12 @@ def test_unread_pages_are_limited_and_small_ones_are_served(node: Peer, visitors
     wait_until(lambda: not budget.held_bytes)
 
 
+def test_page_larger_than_the_budget_gets_a_final_status(node: Peer, visitors: Callable[..., Visitor]) -> None:
+    node.page = page_of(MIB + 1)
+    assert visitors(node).status == 500
+    assert visitors(node, "POST").status == 504, "what was asked may have happened"
+
+
 def page_of(size_bytes: int) -> Any:
     def page(environ: dict[str, Any], start_response: Any) -> list[bytes]:
         start_response("200 OK", [("Content-Length", str(size_bytes))])

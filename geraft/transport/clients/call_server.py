@@ -128,12 +128,17 @@ def consistency_of(number: int) -> Consistency:
         raise BadMessage(f"unknown consistency {number}: the caller has a newer release of geraft") from None
 
 
-def answer_too_large(call: Call, message_bytes_max: int) -> GeraftError | None:
-    """The error that replaces an answer too large for one message; None if the answer fits."""
-    if len(call.value) <= message_bytes_max - ENVELOPE_BYTES:
+def answer_too_large(call: Call, size_bytes: int, message_bytes_max: int, share: BudgetShare) -> GeraftError | None:
+    """The final error that replaces an answer that even an idle node could not send; None if the answer fits."""
+    by_message = message_bytes_max - ENVELOPE_BYTES
+    by_budget = max(share.reservation_bytes_max(len(call.message) + CALL_BYTES), CALL_BYTES)
+    if size_bytes <= min(by_message, by_budget):
         return None
-    message = f"the answer has {len(call.value)} bytes, more than message_bytes_max of the node or of the caller allows"
-    return Rejected(message) if call.kind is CallKind.READ else AnswerLost(f"the write is applied, but {message}")
+    limit = "message_bytes_max of the node or of the caller"
+    if by_budget < by_message:
+        limit = "waiting_bytes_max of the node"
+    message = f"the answer has {size_bytes} bytes, more than the {min(by_message, by_budget)} that {limit} allows"
+    return Rejected(message) if call.kind in READ_KINDS else AnswerLost(f"the write is applied, but {message}")
 
 
 class InboundCallStream:
@@ -411,8 +416,9 @@ class InboundCallStream:
         size_bytes = answer_bytes(call.value)
         if not size_bytes or self._share.reserve(size_bytes):
             return size_bytes
+        too_large = answer_too_large(call, size_bytes, self._message_bytes_max, self._share)
         call.value = None
-        call.error = answer_dropped(call.kind)
+        call.error = too_large or answer_dropped(call.kind)
         return 0
 
     def end(self) -> None:
@@ -479,7 +485,7 @@ class InboundCallStream:
             return _failed(call.number, call.error)
         if call.kind in INDEX_KINDS:
             return pb.CallAnswer(number=call.number, index=call.value)
-        if (error := answer_too_large(call, self._message_bytes_max)) is not None:
+        if (error := answer_too_large(call, len(call.value), self._message_bytes_max, self._share)) is not None:
             return _failed(call.number, error)
         index = wire.name_of_session(call.value) if call.kind is CallKind.OPEN_SESSION else 0
         return pb.CallAnswer(number=call.number, message=call.value, index=index)
@@ -604,10 +610,7 @@ class UnaryCallRpcs:
         return self._taken(kind, record, context, _session_write(record), record.message, consistency, record.min_index)
 
     def request_apply(self, call: Call, context: Context) -> bytes:
-        answer = self._answered(call, context)
-        if (error := answer_too_large(call, self._message_bytes_max)) is not None:
-            raise error
-        return pb.ApplyRep(message=answer).SerializeToString()
+        return pb.ApplyRep(message=self._answered(call, context)).SerializeToString()
 
     def take_commit(self, encoded: bytes, context: Context) -> Call:
         record = wire.parse(pb.CommitReq.FromString, encoded)
@@ -690,8 +693,11 @@ class UnaryCallRpcs:
         timeout_seconds = call.deadline - monotonic()
         answer = call.result(timeout_seconds + ANSWER_GRACE_SECONDS, lambda: timed_out(call))
         size_bytes = answer_bytes(answer)
-        if size_bytes and not self._reserve(size_bytes, context):
-            raise answer_dropped(call.kind)
+        if size_bytes:
+            if (error := answer_too_large(call, size_bytes, self._message_bytes_max, self._share(context))) is not None:
+                raise error
+            if not self._reserve(size_bytes, context):
+                raise answer_dropped(call.kind)
         return answer
 
 

@@ -76,6 +76,14 @@ class _Disconnected(Exception):
 class _NoRoom(Exception):
     """The memory budget has no room for the response."""
 
+    is_final = False
+
+
+class _NeverRoom(_NoRoom):
+    """A chunk of the response is larger than the whole memory budget."""
+
+    is_final = True
+
 
 class WsgiResponse:
     """The response to one request, which the hub iterates over.
@@ -159,7 +167,8 @@ class WsgiResponse:
 
     def _run(self) -> None:
         answer: Any = ()
-        failed = has_no_room = False
+        failed = False
+        no_room: _NoRoom | None = None
         try:
             answer = self._application(self._environ, self._start)
             for data in answer:
@@ -167,9 +176,9 @@ class WsgiResponse:
                     self._send_chunk(data)
         except _Disconnected:
             pass
-        except _NoRoom:
-            has_no_room = True
-            log.warning("no response to %s: %s", self._environ["PATH_INFO"], BUDGET_EXHAUSTED)
+        except _NoRoom as error:
+            no_room = error.with_traceback(None)  # The traceback refers to the response.
+            log.warning("no response to %s: %s", self._environ["PATH_INFO"], error)
         except Exception:
             log.exception("%s %s failed", self._environ["REQUEST_METHOD"], self._environ["PATH_INFO"])
             failed = self._head is not None
@@ -178,23 +187,26 @@ class WsgiResponse:
         except Exception:
             log.exception("the response to %s did not end cleanly", self._environ["PATH_INFO"])
         with suppress(_Disconnected):
-            if has_no_room and self._has_begun:
+            if no_room is not None and self._has_begun:
                 failed = True
-            elif has_no_room:
+            elif no_room is not None:
                 answer = data = None  # frees the memory before the refusal is sent
-                self._refuse()
+                self._refuse(no_room)
             self._send_chunk(None, failed=failed)
 
-    def _refuse(self) -> None:
+    def _refuse(self, reason: _NoRoom) -> None:
         """Respond with an error because there is no memory for the real response.
 
         A request other than GET and HEAD gets status 504 instead of 503, because it may already have changed something.
         """
         only_reads = self._environ["REQUEST_METHOD"] in ("GET", "HEAD")
         status = "503 Service Unavailable" if only_reads else "504 Gateway Timeout"
-        message = f"{BUDGET_EXHAUSTED}\n".encode()
+        may_retry = only_reads and not reason.is_final
+        if only_reads and reason.is_final:
+            status = "500 Internal Server Error"
+        message = f"{reason}\n".encode()
         headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(message)))]
-        self._head = status, [*headers, ("Retry-After", "1")] if only_reads else headers
+        self._head = status, [*headers, ("Retry-After", "1")] if may_retry else headers
         self._send_chunk(message)
 
     def _start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], None]:
@@ -219,10 +231,15 @@ class WsgiResponse:
 
         Raises _NoRoom and _Disconnected.
         """
+        if size_bytes > (limit := self._share.reservation_bytes_max(0)):
+            raise _NeverRoom(
+                f"the request was served, but its response has a part of {size_bytes} bytes, more than the {limit} that"
+                " waiting_bytes_max of the node allows"
+            )
         until = monotonic() + (ROOM_SECONDS if self._has_begun else 0.0)
         while not self._share.reserve(size_bytes):
             if monotonic() >= until:
-                raise _NoRoom
+                raise _NoRoom(BUDGET_EXHAUSTED)
             Waiter().wait(LOOK_SECONDS)
             if self._gone:
                 raise _Disconnected

@@ -450,6 +450,10 @@ class BudgetShare:
                 budget._most_bytes = budget._held_bytes
             return True
 
+    def reservation_bytes_max(self, held_bytes: int) -> int:
+        """Return the most that this share can reserve while it holds held_bytes, and all other shares hold nothing."""
+        return self._budget.bytes_max - 2 * held_bytes
+
     def reserve_until_end(self, size_bytes: int, context: Context) -> bool:
         """Reserve size_bytes until the RPC ends. Returns False if there is too little memory, or if the RPC has
         ended."""
