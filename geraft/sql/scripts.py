@@ -62,6 +62,24 @@ class ScriptRefused(ArgumentRefused, sqlite3.OperationalError):
     """A part of the script is not a statement. Nothing was sent."""
 
 
+class ScriptTextRefused(ArgumentRefused, sqlite3.ProgrammingError, ValueError):
+    """The script has a null character. Nothing was sent.
+
+    sqlite3 raises ProgrammingError for such a statement, and ValueError for such a script.
+    """
+
+
+def _is_complete(script: str, begin: int, end: int, suffix: str = "") -> bool:
+    """Return whether this part of the script, followed by the suffix, is a whole statement."""
+    if (at := script.find("\0", begin, end)) >= 0:
+        line = script.count("\n", 0, at) + 1
+        raise ScriptTextRefused(
+            f"line {line} of the script contains a null character: pass a text that holds it as a parameter, or decode"
+            " the file with its real encoding, such as UTF-16"
+        )
+    return sqlite3.complete_statement(script[begin:end] + suffix)
+
+
 def split_script(script: str) -> list[str]:
     """Split a script into statements.
 
@@ -74,12 +92,12 @@ def split_script(script: str) -> list[str]:
     script = without_byte_order_marks(script).rstrip(END_OF_FILE)
     statements, begin = [], 0
     for found in _ENDS.finditer(script):
-        if found[0] == ";" and sqlite3.complete_statement(script[begin : found.end()]):  # False within a trigger
+        if found[0] == ";" and _is_complete(script, begin, found.end()):  # False within a trigger
             statements.append(script[begin : found.end()].strip())
             begin = found.end()
     begun = script[begin:].strip()
     if begun and not is_blank(begun):
-        if not sqlite3.complete_statement(begun + "\n;"):
+        if not _is_complete(script, begin, len(script), "\n;"):
             raise ScriptRefused(f"the script ends within a statement: {begun[:100]}")
         statements.append(begun)
     statements = [one for one in statements if not is_blank(one.removesuffix(";"))]

@@ -115,3 +115,10 @@ def test_dump_with_a_foreign_key_on_a_unique_index_is_imported(tmp_path: Path) -
     node.catch_up()
     assert node.ask("SELECT code FROM child") == [("a",)]
     node.app.close()
+
+
+@pytest.mark.parametrize("wrong", ["select '\0';", "\0 select 1;", "select 1 \0"])
+def test_null_character_is_refused_with_its_line(wrong: str) -> None:
+    with pytest.raises(ArgumentRefused, match="line 3 of the script contains a null character") as raised:
+        split_script("\n".join([*SCRIPT, wrong]))
+    assert isinstance(raised.value, sqlite3.ProgrammingError) and isinstance(raised.value, ValueError)
