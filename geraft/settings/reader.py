@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from functools import cache
 from typing import Any
 
+from geraft.common.environment import QUOTES, typed
+from geraft.common.logs import Logger
 from geraft.common.urls import with_safe_repr
 from geraft.sites import SETTING_NAMES, SiteSettings
+
+log = Logger(__name__)
 
 
 def site_variables(prefix: str = "GERAFT") -> dict[str, str]:
@@ -27,4 +32,20 @@ def read_site_settings(given: Mapping[str, Any], setting_format: str = "", prefi
     inherited = {name: text for name, text in site_variables(prefix).items() if name not in given}
     if setting_format:
         SiteSettings.read(inherited, variable_format)  # so that an error names the variable
-    return SiteSettings.read({**inherited, **given}, setting_format or variable_format)
+    settings = SiteSettings.read({**inherited, **given}, setting_format or variable_format)
+    if settings.site:
+        name_format = setting_format if setting_format and "SITE" in given else variable_format
+        _warn_of_untrimmed_site(name_format.format("SITE"), settings.site)
+    return settings
+
+
+@cache  # Settings are read many times, and one warning is enough.
+def _warn_of_untrimmed_site(setting: str, site: str) -> None:
+    """Warn if the name has what environment files leave around a value. It names stored data, so it is not trimmed."""
+    if site != typed(site) or {site[0], site[-1]} & set("".join(QUOTES)):
+        log.warning(
+            "%s is <%s>, and its quotes, spaces or line end are part of the site's name. Use exactly this text on all"
+            " machines. Remove them only if the site has no data yet, because another name has other data",
+            setting,
+            site,
+        )

@@ -18,6 +18,7 @@ from geraft.frameworks.site_store import open_store
 from geraft.security.secret import SecretTls, new_secret
 from geraft.settings import misspelt
 from geraft.settings.backup_record import record_backup, with_recorded_settings
+from geraft.settings.reader import read_site_settings
 from geraft.sites import SETTING_NAMES, SiteSettings
 from geraft.structures import Structures
 
@@ -241,6 +242,16 @@ def test_misspelt_variable_gets_one_warning(
         arguments_of(opener, BACKUP_URI="s3://key:password@bucket")
     assert caplog.text.count("GERAFT_BACKUP_URI: did you mean GERAFT_BACKUP_URL?") == 1
     assert "password" not in caplog.text
+
+
+@pytest.mark.parametrize("site", ['"shop"', "'shop'", "shop\r", " shop", '"shop', "shop", "Ann's shop"])
+def test_site_keeps_its_quotes_and_line_end_with_one_warning(
+    site: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("QUOTED_SITE", site)
+    assert [read_site_settings({}, prefix="QUOTED").site for _ in range(2)] == [site, site]
+    shown = site.replace("\r", "\\r")
+    assert caplog.text.count(f"QUOTED_SITE is <{shown}>") == (site not in ("shop", "Ann's shop"))
 
 
 @pytest.mark.parametrize(
