@@ -83,15 +83,12 @@ test-pythons: ## Process exit, forks, servers and threads on the other supported
 		$(VENV)-$$version/bin/python -m pytest -q -m "$(or $(MARKS),interpreter and not long)" $(SIDE_BY_SIDE) || exit 1; \
 	done
 
-# Two situations are known to fail with the lowest versions. Celery can't encode the SystemExit of a task as its result.
-# And with the lowest grpcio, a request fails instead of waiting if the node's gRPC server starts slowly.
 test-lowest: $(VENV)-lowest/suite ## `make test` and the longer tests that depend on the requirements, with their lowest allowed versions
 	$(VENV)-lowest/bin/python tools/lowest_versions.py --check
 	$(VENV)-lowest/bin/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE)
 	$(VENV)-lowest/bin/python -m pytest -q -m "slow and not (extended or long)" $(SIDE_BY_SIDE) \
 		$(addprefix tests/,client runtime security sql storage transport db/test_db_*.py compat/test_stores.py) \
-		tests/integration/test_cluster_*.py plugins/geraft-django plugins/geraft-jobs \
-		-k "not (test_task_that_exits_counts and celery) and not request_waits_for_grpc"
+		tests/integration/test_cluster_*.py plugins/geraft-django plugins/geraft-jobs
 	$(VENV)-lowest/bin/python -m pytest -q -m "(slow or extended) and not long" $(SIDE_BY_SIDE) \
 		plugins/geraft-flask tests/db/test_dialect*.py tests/db/test_table_races.py tests/backups/test_buckets.py
 

@@ -5,7 +5,7 @@ import warnings
 
 from geraft.pb import geraft_pb2 as geraft_dot_pb_dot_geraft__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.80.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -80,12 +80,18 @@ def note_failure(request: Any, **_: Any) -> None:
 
     The transport needs this to count attempts: Celery uses the same call to requeue a task that raised Reject, a task
     whose process died, and a task that ran out of time.
+
+    Also report a task that calls sys.exit() as a lost process, as Celery itself does from 5.7 on. Earlier releases
+    expect that from billiard, which reports the SystemExit since 4.3. They would neither repeat the task nor fail it.
     """
-    if not request.task.acks_late:
+    converts_exit = sys.modules["celery"].VERSION[:2] < (5, 7)
+    if not request.task.acks_late and not converts_exit:
         return
     message, on_failure = request.message, weakref.WeakMethod(request.on_failure)
 
     def noting(info: Any, *args: Any, **kwargs: Any) -> Any:
+        if converts_exit and issubclass(info.type, SystemExit | KeyboardInterrupt):
+            info = _lost_process(info.type.__name__)
         reject, error = sys.modules["celery.exceptions"].Reject, getattr(info.exception, "exc", info.exception)
         if not issubclass(info.type, reject):
             message.failure = info.type.__name__
@@ -95,3 +101,11 @@ def note_failure(request: Any, **_: Any) -> None:
         return method and method(info, *args, **kwargs)
 
     request.on_failure = noting
+
+
+def _lost_process(reason: str) -> Any:
+    """Return the ExceptionInfo for a task whose process has ended."""
+    try:
+        raise sys.modules["celery.exceptions"].WorkerLostError(f"the task has ended its process with {reason}")
+    except Exception:
+        return sys.modules["billiard.einfo"].ExceptionInfo()
