@@ -44,8 +44,9 @@ from geraft.threads.stalls import WatchedHub, stall_detector
 from geraft.threads.thread_switches import switch_interval
 from geraft.threads.uwsgi import check_threads_enabled
 from geraft.transport.clients.seeds import SeedClient
-from geraft.transport.protocol.address_file import KnownPlaces, known_places, load_addresses, save_addresses
+from geraft.transport.protocol.address_file import known_places, load_addresses, save_addresses
 from geraft.transport.protocol.grpc_mode import mode_for
+from geraft.transport.protocol.resolver import Place
 from geraft.transport.serving.http_server import WsgiApplication
 from geraft.transport.serving.listening_sockets import check_address_free
 from geraft.transport.serving.server import HostedHandler
@@ -396,12 +397,12 @@ class NodeRuntime:
     def _record_addresses(self) -> None:
         """Save the addresses of the members' host names whenever they change. Runs in its own greenlet."""
         spec, parts = self.spec, self.parts
-        saved: KnownPlaces = {}
+        saved: dict[str, set[Place]] = {}
         while True:
             peers = [spec.dial.get(each, each) for each in self._find(parts.raft.peers.addresses).values()]
             known = known_places([self.life.address, spec.listen, *(spec.bootstrap or {}).values(), *peers])
-            if any(set(places) != set(saved.get(address, ())) for address, places in known.items()):
-                saved = known
+            if (unordered := {address: set(places) for address, places in known.items()}) != saved:
+                saved = unordered
                 parts.log_writer.queue.put(partial(save_addresses, parts.storage.path, known))
             gevent.sleep(ADDRESS_POLL_SECONDS)
 

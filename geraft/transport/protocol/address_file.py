@@ -1,7 +1,7 @@
 """The file beside a log that passes the last known addresses of the members on to new processes.
 
-A web server replaces its workers by itself, also while the name server is down. The file is only a fallback for failed
-lookups, so a missing, damaged or unwritable file is no error.
+A web server replaces its workers by itself, also while the name server is down. The file serves only such an
+outage, so a missing, damaged or unwritable file is no error.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ KnownPlaces = dict[str, list[Place]]
 
 
 def known_places(addresses: Iterable[str]) -> KnownPlaces:
-    """Return what this process knows about the host names in these addresses. Never blocks."""
+    """Return what this process knows about the host names in these addresses, which may be nothing. Never blocks."""
     named = [address for address in addresses if address and has_host_name(address)]
-    return {address: places for address in named if (places := host_name(address).places)}
+    return {address: host_name(address).places_to_save for address in named}
 
 
 def save_addresses(log_path: str, known: KnownPlaces) -> None:
     """Replace the file. Blocks."""
     path = os.path.abspath(log_path) + SUFFIX
+    known = {address: places for address, places in known.items() if places}
     with suppress(OSError):
         with new_file(path, f"{path}.new") as descriptor:
             write_all(descriptor, [json.dumps(known).encode()], 0)
@@ -39,7 +40,7 @@ def save_addresses(log_path: str, known: KnownPlaces) -> None:
 
 
 def load_addresses(log_path: str) -> None:
-    """Give the addresses in the file to the names that this process has not resolved yet. Blocks."""
+    """Keep the addresses in the file for an outage of the name server. Blocks."""
     with suppress(OSError, ValueError, TypeError, AttributeError, ConfigError):
         with open(os.path.abspath(log_path) + SUFFIX, "rb", opener=open_file) as file:
             known = json.load(file)

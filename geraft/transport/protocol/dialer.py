@@ -86,7 +86,7 @@ def connect(address: str, timeout_seconds: float) -> native_socket:
         try:
             return _connect_to_any(places, timeout_seconds, name)
         except _NameMoved:
-            return _connect_to_any(name.places, timeout_seconds)
+            return _connect_to_any(name.places or name.resolve(0.0), timeout_seconds)
     except OSError as error:  # also the caller's time limit, whose message would blame the server
         if not name.places:
             raise name.unresolved_error() from None
@@ -561,7 +561,7 @@ class NamedChannel(LazyChannel):
 
     @property
     def needs_lookup(self) -> bool:
-        return not self._closed and monotonic() - self._used_at > IDLE_SECONDS
+        return not self._closed and (monotonic() - self._used_at > IDLE_SECONDS or not self._name.places)
 
     def get(self, timeout_seconds: float | None = None) -> grpc.Channel:
         self._check_open()
@@ -579,15 +579,16 @@ class NamedChannel(LazyChannel):
         return chosen.get()
 
     def _places(self, timeout_seconds: float | None) -> list[Place]:
-        if self.needs_lookup:  # the call opens a new connection
+        places = self._name.places
+        if self.needs_lookup or not places:  # the call opens a new connection
             try:
-                resolve(self.address, timeout_seconds)
+                places = resolve(self.address, timeout_seconds)
             except NameNotResolved as error:
                 raise as_rpc_error(error) from None
         else:
             self._name.refresh(REFRESH_SECONDS)
         self._used_at = monotonic()
-        return self._name.places
+        return places
 
     def _check_open(self) -> None:
         if self._closed:

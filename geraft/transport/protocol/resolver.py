@@ -5,6 +5,9 @@ connection starts a lookup, because the name may have moved. If the name has kno
 as long as the last lookup took, plus `connection_fresh_lookup_seconds`. It does not wait at all once a lookup has
 failed or is overdue.
 
+Addresses that an earlier process has saved may come from another network, as in a copy of a data directory. So they are
+used only while lookups fail temporarily or get no answer, and never after the answer that the name does not exist.
+
 A lookup can't be cancelled. Each one therefore has a native thread of its own, which belongs to no pool and is never
 joined.
 
@@ -49,6 +52,7 @@ FORK_SECONDS = 0.05
 """Age up to which a fork waits for a lookup. An older lookup waits for the network, and holds no lock meanwhile."""
 
 _NO_ANSWER = "no answer in time"
+_NO_SUCH_NAME = (socket.EAI_NONAME, socket.EAI_NODATA)
 _sleep = monkey.get_original("time", "sleep")
 
 
@@ -67,8 +71,11 @@ class HostName:
     def __init__(self, address: str) -> None:
         self._address = address
         self.host, _ = split_address(address)
-        self.places: list[Place] = []
+        self._found: list[Place] = []
         """The result of the newest successful lookup."""
+        self._saved: list[Place] = []
+        self._is_unknown = False
+        """Whether the name server has answered since that lookup that the name does not exist."""
         self.resolved_at = -math.inf
         """The time at which that lookup began."""
         self.lookup_seconds = 0.0
@@ -81,11 +88,18 @@ class HostName:
         self.drop_lookups()
 
     def adopt(self, places: list[Place]) -> None:
-        """Use the addresses that an earlier process has found, until a lookup of this process succeeds."""
-        with _lock:
-            if self.resolved_at == -math.inf:
-                self.places = places
-                self.lookup_seconds = USUAL_SECONDS_MAX
+        """Keep the addresses that an earlier process has saved, for an outage of the name server."""
+        self._saved = places
+
+    @property
+    def places(self) -> list[Place]:
+        """The addresses that connections may use at present."""
+        return self._found or (self.places_to_save if self.failure else [])
+
+    @property
+    def places_to_save(self) -> list[Place]:
+        """The addresses that a later process may use during an outage of the name server."""
+        return [] if self._is_unknown else self._found or self._saved
 
     def drop_lookups(self) -> None:
         """Reset the state of running lookups, whose threads do not exist in a forked child."""
@@ -146,6 +160,15 @@ class HostName:
         to_listen: whether to wait for the lookup until it counts as failed. A listening socket can't move later.
         """
         self.refresh(may_block=not self.places)
+        deadline = monotonic() + timeout_seconds
+        self._wait(timeout_seconds, to_listen)
+        while self.places_to_save and not self.places and self.unanswered_seconds and monotonic() < deadline:
+            self._wait(deadline - monotonic(), to_listen)  # the timer has ended just before the lookup was overdue
+        if not (places := self.places):
+            raise self.unresolved_error()
+        return places
+
+    def _wait(self, timeout_seconds: float, to_listen: bool) -> None:
         waiter = Waiter()
         try:
             with _lock:
@@ -156,9 +179,6 @@ class HostName:
         finally:
             with _lock:
                 self._waiters.discard(waiter)
-        if not self.places:
-            raise self.unresolved_error()
-        return self.places
 
     def unresolved_error(self) -> NameNotResolved:
         """Return the error for a caller that stops waiting for the first addresses."""
@@ -168,9 +188,9 @@ class HostName:
         unanswered_seconds = self.unanswered_seconds
         if unanswered_seconds is None:
             return 0.0
-        if not self.places:
+        if not self._found and not self.places_to_save:
             return math.inf
-        if to_listen:
+        if to_listen or not self.places:
             return SILENT_SECONDS - unanswered_seconds
         if self._error:
             return 0.0
@@ -179,11 +199,12 @@ class HostName:
 
     def _look_up(self, began_at: float) -> None:
         places: list[Place] = []
-        error = "it has no address"
+        error, is_unknown = "it has no address", False
         try:
             places = _ask_system(self._address)
         except OSError as failed:
             error = failed.strerror or str(failed) or error
+            is_unknown = isinstance(failed, socket.gaierror) and failed.errno in _NO_SUCH_NAME
         except UnicodeError:
             error = "it is not a valid host name"
         finally:
@@ -192,15 +213,23 @@ class HostName:
                     self._error = "" if places else error
                     if places:
                         self._store(places, began_at)
+                    elif is_unknown:
+                        self._note_unknown()
                 self._end_lookup(began_at)
+
+    def _note_unknown(self) -> None:
+        if self._saved and not self._found and not self._is_unknown:
+            self.changed_at = monotonic()  # ends the connections that were opened while the answer was overdue
+        self._is_unknown = True
 
     def _store(self, places: list[Place], began_at: float) -> None:
         now = monotonic()
-        if self.places and set(places) != set(self.places):  # the order alone means nothing
+        earlier = self._found or self.places_to_save
+        if earlier and set(places) != set(earlier):  # the order alone means nothing
             self.is_rotating = now - self.changed_at < ROTATION_SECONDS
             self.changed_at = now
         self.lookup_seconds = now - began_at
-        self.places = places
+        self._found, self._is_unknown = places, False
         self.resolved_at = began_at
 
     def _end_lookup(self, began_at: float) -> None:
