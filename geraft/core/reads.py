@@ -169,7 +169,7 @@ def answer_follower(raft: RaftState, sender: str, sender_store: str, term: int) 
     round.
     """
     leader = raft.leadership
-    if leader is None or term != raft.term:
+    if leader is None or term != raft.term or not has_matched(raft, sender_store):
         return ReadIndexAnswer(term)
     is_confirmed = (
         leader.noop_index <= raft.commit_index
@@ -179,6 +179,15 @@ def answer_follower(raft: RaftState, sender: str, sender_store: str, term: int) 
         and _is_quorum_with(raft, sender)
     )
     return ReadIndexAnswer(term, raft.commit_index, raft.commit_index if is_confirmed else 0)
+
+
+def has_matched(raft: RaftState, store_id: str) -> bool:
+    """Return whether we lead, and the follower with this store has accepted a probe of ours.
+
+    Only then is an index of our log known to mean the same entry in its log (docs/hazards.md, rule 48).
+    """
+    progress = raft.leadership.progress if raft.leadership is not None else {}
+    return any(each.match_index and raft.peers.store_ids.get(id) == store_id for id, each in progress.items())
 
 
 def _is_quorum_with(raft: RaftState, other: str) -> bool:

@@ -493,11 +493,7 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
 
 def refuse_history(raft: RaftState, leader_id: str) -> None:
     """Report a leader whose log contradicts ours. The runtime stops this server, which may have the last copy."""
-    raft.alarm(
-        f"the log of the leader {leader_id} conflicts with the log of this node, which has seen the entries up to"
-        f" {raft.seen_committed.index} committed",
-        AlarmCause.OTHER_HISTORY,
-    )
+    raft.alarm(raft.describe_conflict(leader_id), AlarmCause.OTHER_HISTORY)
 
 
 def _contradicts_base(raft: RaftState, request: AppendEntries) -> bool:

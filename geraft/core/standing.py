@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from geraft.core.entries import TermMark
 from geraft.core.membership import Birth, Configuration
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ class Standing:
     has_other_name: whether its cluster name differs from that of the asking server.
     commit_index: the index up to which it knows its log to be committed; 0 in releases before 0.7.0.
     seeks_partner: whether it is a learner that wants its vote together with another learner.
+    term_marks: those of its log if it leads; none in releases before 0.8.0.
     """
 
     cluster_id: str
@@ -46,6 +48,7 @@ class Standing:
     has_other_name: bool = False
     commit_index: int = 0
     seeks_partner: bool = False
+    term_marks: tuple[TermMark, ...] = ()
 
     @property
     def birth(self) -> Birth | None:
@@ -75,6 +78,10 @@ class Conflict:
 
 class Superseded(Conflict):
     """A conflict of a sole voter that holds at later starts too, as it needs no other server to lead."""
+
+
+class OtherHistory(Conflict):
+    """The leader lacks entries that this learner has seen committed (docs/hazards.md, rule 39)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +133,8 @@ def objection_to(
     for answer in answers:
         if answer.is_undecided or answer.store_id == raft.store_id:
             continue
+        if _leads_other_history(answer, raft, cluster_id):
+            return OtherHistory(raft.describe_conflict(answer.node_id))
         if reason := _why_superseded(raft, cluster_id, answer, listed.get(raft.id, member.address)):
             found = Superseded(
                 f'{reason}. See "Another node has newer data than the only voter" in docs/troubleshooting.md'
@@ -150,6 +159,21 @@ def _is_of_own_cluster(answer: Standing, raft: RaftState, cluster_id: str) -> bo
     stores = {member.store_id for member in raft.configuration.members.values()} - {""}
     theirs = answer.configuration.members.values()
     return answer.cluster_id == cluster_id and any(member.store_id in stores for member in theirs)
+
+
+def _leads_other_history(answer: Standing, raft: RaftState, cluster_id: str) -> bool:
+    """Return whether we are a learner, and the leader of our voters lacks entries that we have seen committed.
+
+    That leader sends us no probe if its log is from before we joined. A leader with other voters may itself be the
+    outdated one, and a leader of an earlier term may merely be deposed.
+    """
+    voters = raft.configuration.voter_ids
+    has_our_voters = answer.configuration.voter_ids == voters and _is_of_own_cluster(answer, raft, cluster_id)
+    if raft.id in voters or not has_our_voters:
+        return False
+    if answer.term < raft.term:
+        return raft.history.shows_second_leader(answer.term_marks)
+    return raft.history.differs_from(answer.term_marks, raft.seen_committed)
 
 
 def _why_outdated(raft: RaftState, cluster_id: str, answer: Standing) -> str:
@@ -268,10 +292,13 @@ def is_spare(store_id: str, birth: Birth | None, configuration_index: int, answe
     """Return whether the cluster can do without a store that was found under the name of another member.
 
     That is so if the cluster has a leader, and either the original of the store runs or the cluster has replaced it.
+    Any member may show the leader, as the original can't if it is a learner.
     """
+    answers = list(answers)
+    originals = {(answer.cluster_id, answer.birth) for answer in answers if answer.store_id == store_id}
     for answer in answers:
         is_later = birth is not None and answer.birth == birth and answer.committed_index > configuration_index
         is_replaced = is_later and all(each.store_id != store_id for each in answer.configuration.members.values())
-        if answer.shows_leader and (answer.store_id == store_id or is_replaced):
+        if answer.shows_leader and ((answer.cluster_id, answer.birth) in originals or is_replaced):
             return True
     return False

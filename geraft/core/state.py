@@ -197,6 +197,13 @@ class RaftState:
         index = max(self.commit_index, self.history.earlier_commit_index)
         return EntryId(self.log.term_at(index) or 0, index)
 
+    def describe_conflict(self, leader_id: str) -> str:
+        """Return the message for a leader that lacks entries which this server has seen committed."""
+        return (
+            f"the log of the leader {leader_id} conflicts with the log of this node, which has seen the entries up to"
+            f" {self.seen_committed.index} committed"
+        )
+
     @property
     def applying(self) -> bool:
         """Whether the app has received entries or a snapshot that it has not applied yet."""

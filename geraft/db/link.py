@@ -18,6 +18,7 @@ from geraft.client.retry import retry_until
 from geraft.client.session import WriteSession
 from geraft.common.time_limits import time_limits
 from geraft.db.errors import CommitUnknown, Full, Locked, TransactionAborted, Unavailable
+from geraft.db.history_check import HistoryCheck
 from geraft.db.keeper import Keeper
 from geraft.db.kept_lease import KeptLease
 from geraft.db.leased_version import LeasedVersion
@@ -63,12 +64,15 @@ from geraft.pages.commands import (
     DROPPED,
     NO_TOKEN,
     QUEUE_LEVEL,
+    WITH_SOURCE,
     Kind,
     QueuePlace,
     Reply,
+    Source,
     decode_commit,
     decode_request,
     encode_request,
+    split_source,
     turn_topic,
 )
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
@@ -100,6 +104,10 @@ OUTDATED_SECONDS = 0.1
 LEVEL_POLL_SECONDS = 0.05
 """Interval at which a writer asks whether a new cluster has left feature level 1."""
 PAGES_PER_COMMAND = 256
+OTHER_HISTORY = (
+    "the database of this machine differs from the leader's, and the node of this machine has not shown that its log"
+    " continues the leader's. A machine may have been reset to an old disk image: see the log of that node"
+)
 
 ReadConsistency = Literal["linearizable", "lease", "request", "stale"]
 Progress = Callable[[int, int], object]
@@ -141,6 +149,7 @@ class DatabaseLink:
         self._seen = 0, 0, 0
         """Generation, version and entry index of the newest version that this process has learnt of."""
         self._own_commit: OwnCommit | None = None
+        self._history = HistoryCheck(node.id)
         ask_under_lease = partial(self._ask_for_version, consistency="lease")
         self._leased_version = LeasedVersion(LeaseFileReader(lease_path_of(node)), ask_under_lease, self._see_stored)
         self._sole_voter_version = LeasedVersion(SoleVoterReader(node), self._ask_for_version, self._see_stored)
@@ -211,13 +220,14 @@ class DatabaseLink:
 
     def is_newest(self, head: Head) -> bool:
         """Return whether this is the newest version that this process has learnt of."""
-        return (head.version, head.entry_index) == self._seen[1:]
+        return (head.version, head.entry_index) == self._seen[1:] and self._history.allows(head)
 
     def _query(self, token: bytes = NO_TOKEN, seconds: float | None = None, **options: Any) -> Reply:
         seconds = seconds or time_limits.call_database_seconds
+        request, seen_before = encode_request(Kind.QUERY, self.name, token, WITH_SOURCE), self._seen
         try:
-            answer = self.node.read(encode_request(Kind.QUERY, self.name, token), timeout_seconds=seconds, **options)
-            return self._take(answer)
+            answer, source = split_source(self.node.read(request, timeout_seconds=seconds, **options))
+            reply = self._take(answer)
         except ReadTimeout as error:
             name_limit(error, None)  # the query is only one step of a statement or a readiness probe
             raise
@@ -226,6 +236,16 @@ class DatabaseLink:
             raise sqlite3.NotSupportedError(
                 f"the cluster has no databases, which need the app Structures and release 0.3.0 on all nodes: {error}"
             ) from None
+        is_current = options.get("consistency") != "stale"
+        self._note_source(source, is_current=is_current)
+        if is_current and (newest := (reply.generation, reply.version, reply.entry_index)) < seen_before:
+            self._seen = newest  # the cluster was reset to older copies, and has lost the later versions
+        return reply
+
+    def _note_source(self, source: Source | None, *, is_current: bool) -> None:
+        if is_current and source is not None and source.term_began_us != self._history.term_began_us:
+            self._own_commit = None  # the history of the new term may lack it
+        self._history.note_answer(source, is_current=is_current)
 
     def _take(self, answer: bytes) -> Reply:
         reply = Reply.decode(answer)
@@ -251,7 +271,8 @@ class DatabaseLink:
     ) -> None:
         """Begin to read the newest version that this process has learnt of, once the node of this machine has it.
 
-        A read that has asked for the version does not wait if this process has made that version itself.
+        A read that has asked for the version does not wait if this process has made that version itself. But it waits
+        until the local version is known to belong to the leader's history.
 
         commits: those of a Grant, which the node need not have.
         has_asked: False for a stale read. It asks only if the node has no commit, as the node may be new or rebuilding
@@ -266,17 +287,23 @@ class DatabaseLink:
                 self._query()
         generation, version, entry_index = self._seen
         attempts = 0
-        while not file.begin(version, commits, self._own_commit_of(generation, version) if has_asked else None):
+        while True:
+            has_version = file.begin(version, commits, self._own_commit_of(generation, version) if has_asked else None)
+            if has_version and (not has_asked or self._history.allows(file.head)):
+                return
+            file.release_version()
             if monotonic() > began_at + OUTDATED_SECONDS:
                 check_format(self.node, self.directory, self.name)
             if monotonic() > began_at + (timeout_seconds or time_limits.call_catch_up_seconds):
+                if has_version:
+                    raise Unavailable(OTHER_HISTORY)
                 raise Unavailable(f"the node of this machine has not reached version {version} of the database in time")
             if attempts:
                 Waiter().wait(min(POLL_SECONDS * attempts**2, CATCH_UP_SECONDS / 4))
             if monotonic() > began_at + OUTDATED_SECONDS:  # the cluster may have been restored, and have lower versions
                 with translating_errors():
                     self._query(seconds=timeout_seconds)
-                if self._seen[0] > generation:
+                if self._seen[0] > generation or self._seen[1] < version:
                     generation, version, entry_index = self._seen
             attempts += 1
             with translating_errors(), contextlib.suppress(ReadTimeout, Unreachable):
@@ -335,6 +362,8 @@ class DatabaseLink:
         else:
             lease.base = UNCONFIRMED
         self._see(self._seen[0], reply.version, reply.entry_index)
+        if reply.term_began_us not in (0, self._history.term_began_us):
+            self._note_source(Source(reply.term_began_us, token=b"", node_id=""), is_current=True)
         lease.renewed_at = monotonic()
         lease.phase = GRANTED
         self._kept.begin(lease, is_alone=reply.is_alone)

@@ -23,10 +23,12 @@ from geraft.pages.commands import (
     NO_TOKEN,
     QUEUE_LEVEL,
     TOKEN_BYTES,
+    WITH_SOURCE,
     WRITERS_MAX,
     Kind,
     Reply,
     Request,
+    Source,
     decode_commit,
     decode_pages,
     decode_request,
@@ -130,6 +132,8 @@ class DatabasesApp(TimedAppAdapter):
         self._count_voters: Callable[[], int] | None = None
         self.space_use = SpaceUse(self.state_of)
         self._wall_clock: Callable[[], float] = float
+        self._node_id = ""
+        self._term_began_us: Callable[[], int] = int
         self._last_applied: tuple[LogTime | None, float] = None, 0.0
         """The log time of the last entry, and the node's wall clock when it applied that entry."""
         self._has_shrunk = False
@@ -201,7 +205,7 @@ class DatabasesApp(TimedAppAdapter):
     def hide_files(self) -> None:
         """Stop showing the databases to workers, and delete nothing. The next start rebuilds them from the log.
 
-        Without their node, workers ask another member for the version number, which can't reveal another history.
+        Stale queries, and the workers of releases before 0.8.0, would not notice that the history is another one.
         """
         self.abandon_files()
         for name in list(self._files.stores):
@@ -315,7 +319,7 @@ class DatabasesApp(TimedAppAdapter):
             finally:
                 last_entry_age.reset(token)
         try:
-            return self._reply(decode_request(request), is_accepted=False)
+            return self._answer(decode_request(request), request)
         except ValueError as error:
             raise ReadFailed(f"this is not a query of a database: {error}") from None
 
@@ -334,19 +338,23 @@ class DatabasesApp(TimedAppAdapter):
             return None
         if asked.name in names or asked.token != NO_TOKEN:  # the place of a writer also changes with time
             return None
-        return self._reply(asked, is_accepted=False)
+        return self._answer(asked, request)
+
+    def _answer(self, asked: Request, request: bytes) -> bytes:
+        return self._reply(asked, is_accepted=False, has_source=request[asked.body_at :] == WITH_SOURCE)
 
     def _last_entry_age(self) -> tuple[LogTime | None, float]:
         time, applied_at = self._last_applied
         return time, self._wall_clock() - applied_at
 
-    def _reply(self, request: Request, *, is_accepted: bool) -> bytes:
+    def _reply(self, request: Request, *, is_accepted: bool, has_source: bool = False) -> bytes:
         context = self.app.context
         database = self.state_of(request.name)
         place = database.place_of(request.token)
         head = database.head  # after the place: a new holder must see the commit of the last one
         level, generation = context.feature_level, context.generation
-        return Reply(level, generation, head.version, head.entry_index, place, is_accepted).encode()
+        reply = Reply(level, generation, head.version, head.entry_index, place, is_accepted).encode()
+        return reply + Source(self._term_began_us(), head.token, self._node_id).encode() if has_source else reply
 
     def state_of(self, name: str) -> DatabaseState:
         """Return the state of a database, which is empty if there is no such database. Any thread."""
@@ -421,6 +429,10 @@ class DatabasesApp(TimedAppAdapter):
         self.app.time_passed(time, entry_index)
         if applied_at := self._wall_clock():  # 0 until the node has set its clock
             self._last_applied = time, applied_at
+
+    def name_source(self, node_id: str, term_began_us: Callable[[], int]) -> None:
+        """Set the node and the term that the Source of a reply names."""
+        self._node_id, self._term_began_us = node_id, term_began_us
 
     def use_wall_clock(self, wall_clock: Callable[[], float]) -> None:
         """Set the node's wall clock, by which queries leave out the expired items of caches."""

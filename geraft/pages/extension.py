@@ -102,6 +102,7 @@ class DatabasesExtension(ObjectExtension):
             app.allow_references(node.raft.count_voters)
         app.allow_write_behind(node.raft.has_peers)
         app.use_wall_clock(node.wall_clock)
+        app.name_source(node.raft.id, node.raft.term_began_us)
         return super().on_start(node)
 
     def on_conflict(self) -> None:

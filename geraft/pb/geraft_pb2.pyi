@@ -2436,6 +2436,7 @@ class LeaseRep(_message.Message):
     HELD_SECONDS_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     IS_ALONE_FIELD_NUMBER: _builtins.int
+    TERM_BEGAN_US_FIELD_NUMBER: _builtins.int
     place: Global___LeasePlace.ValueType
     version: _builtins.int
     """A version of the database that is durable, and the index of its commit."""
@@ -2447,6 +2448,8 @@ class LeaseRep(_message.Message):
     after: _builtins.bytes
     is_alone: _builtins.bool
     """For the holder: no other writer waits."""
+    term_began_us: _builtins.int
+    """For the holder: the Unix time of the first entry of the leader's term; 0 before release 0.8.0."""
     @_builtins.property
     def commits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """For the holder: COMMIT commands that lead to the newest version, in order. Those after `version` may still be lost."""
@@ -2462,10 +2465,11 @@ class LeaseRep(_message.Message):
         held_seconds: _builtins.float = ...,
         after: _builtins.bytes = ...,
         is_alone: _builtins.bool = ...,
+        term_began_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "commits", b"commits", "entry_index", b"entry_index", "held_seconds", b"held_seconds", "holder", b"holder", "is_alone", b"is_alone", "place", b"place", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "commits", b"commits", "entry_index", b"entry_index", "held_seconds", b"held_seconds", "holder", b"holder", "is_alone", b"is_alone", "place", b"place", "term_began_us", b"term_began_us", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3127,6 +3131,7 @@ class ClusterInfoRep(_message.Message):
     LEADERLESS_SECONDS_FIELD_NUMBER: _builtins.int
     SEEKS_PARTNER_FIELD_NUMBER: _builtins.int
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
+    TERM_MARKS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
@@ -3159,6 +3164,10 @@ class ClusterInfoRep(_message.Message):
     def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """The list of members in the node's settings."""
 
+    @_builtins.property
+    def term_marks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TermMark]:
+        """As in AppendEntryReq, if the node leads; none before release 0.8.0."""
+
     def __init__(
         self,
         *,
@@ -3179,10 +3188,11 @@ class ClusterInfoRep(_message.Message):
         leaderless_seconds: _builtins.float = ...,
         seeks_partner: _builtins.bool = ...,
         commit_index: _builtins.int = ...,
+        term_marks: _abc.Iterable[Global___TermMark] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "commit_index", b"commit_index", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "seeks_partner", b"seeks_partner", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "commit_index", b"commit_index", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "seeks_partner", b"seeks_partner", "store_id", b"store_id", "term", b"term", "term_marks", b"term_marks", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -63,6 +63,11 @@ class RaftView:
     def count_voters(self) -> int:
         return len(self._raft.configuration.voter_ids)
 
+    def term_began_us(self) -> int:
+        """Return the Unix time of the first entry of the log's last term; 0 if it is unknown."""
+        marks = self._raft.history.marks
+        return marks[-1].wall_us if marks else 0
+
     def log_base_index(self) -> int:
         """Return the last entry that was cut from the log."""
         return self._raft.log.base.index

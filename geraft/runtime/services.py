@@ -47,6 +47,7 @@ from geraft.threads.waiters import Waiter, fail
 from geraft.transport.clients.audit_log import ACT_CHARACTERS_MAX
 from geraft.transport.members.keepalive import QuiesceNote
 from geraft.transport.members.member_support import MemberSupport
+from geraft.transport.protocol.wire import encode_term_mark
 from geraft.transport.services import Services
 from geraft.transport.serving.http_server import WsgiApplication
 
@@ -130,6 +131,8 @@ class NodeServices(Services):
             # The log may still have the former address, at which the original of a copied directory answers.
             configuration = replace(configuration, voters=(configuration.voters[0]._replace(address=advertised),))
             leader_address = leader_address and advertised
+        marks = self._parts.raft.history.marks
+        leads = info.leader_id == self.node_id and bool(marks) and marks[-1].term == info.term
         return pb.ClusterInfoRep(
             cluster_id=info.cluster_id,
             identity=info.identity,
@@ -147,6 +150,7 @@ class NodeServices(Services):
             undecided=is_undecided,
             commit_index=max(self._parts.raft.commit_index, self._parts.raft.history.earlier_commit_index),
             seeks_partner=self._parts.entry.seeks_partner and not self._parts.raft.process.is_leaving,
+            term_marks=map(encode_term_mark, marks if leads else ()),
             listed=[pb.Member(id=id, address=address) for id, address in (self._spec.bootstrap or {}).items()],
         )
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from core_servers import batch, configuration, from_peer, make_leader, make_raft, only, pass_time, sent, step
+from core_servers import batch, configuration, from_peer, log_of, make_leader, make_raft, only, pass_time, sent, step
 
 from geraft.core.effects import Alarm, AlarmCause, Effect, FetchSnapshot, Persist
-from geraft.core.entries import TERM_MARKS_MAX, EntryId, EntryTime, StateHash, TermMark
+from geraft.core.entries import TERM_MARKS_MAX, Ballot, EntryId, EntryTime, StateHash, TermMark
 from geraft.core.events import Applied, PeerConnected, SnapshotFetched, StateHashed
+from geraft.core.membership import Configuration
 from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, OfferSnapshot
 from geraft.core.parts.app import OwnStateChecks, StateCheckMode
 from geraft.core.parts.history import History
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
+from geraft.core.standing import OtherHistory, Standing, objection_to
 
 SECOND, FOURTH = TermMark(2, 2, 2000), TermMark(4, 4, 4000)
 OTHER_HISTORIES = {
@@ -117,3 +119,41 @@ def test_rule_17_start_causes_a_bounded_number_of_checks(started: str) -> None:
     assert [is_checked(lag=1), is_checked(), is_checked(), is_checked()] == [False, True, True, False]
     step(raft, PeerConnected(peer="2"))
     assert is_checked()
+
+
+def objection_of(members: Configuration, marks: tuple[TermMark, ...], voters: str = "2") -> object:
+    """Return how server 1, which is in term 4, judges the answer of the leader 2 with these marks and voters."""
+    raft = make_raft(ballot=Ballot(4), log=log_of([2, 2, 4, 4, 4], members))
+    raft.history = restarted().history
+    answer = Standing(
+        cluster_id="ours",
+        store_id="s2",
+        is_undecided=False,
+        term=marks[-1].term,
+        leader_id="2",
+        configuration=configuration(voters),
+        listed={},
+        node_id="2",
+        term_marks=marks,
+    )
+    assert raft.term == 4
+    return objection_to(raft, "ours", {}, [answer])
+
+
+@pytest.mark.parametrize("marks", [*OTHER_HISTORIES.values(), (TermMark(2, 2, 2001),)])
+def test_rule_39_learner_stops_if_a_leader_that_does_not_know_it_has_another_history(
+    marks: tuple[TermMark, ...],
+) -> None:
+    assert isinstance(objection_of(configuration("2", learners="1"), marks), OtherHistory)
+
+
+@pytest.mark.parametrize("marks", [SAME_HISTORY, (SECOND,), (SECOND, TermMark(3, 4, 3000))])
+def test_learner_goes_on_beside_a_leader_of_its_history_or_a_deposed_one(marks: tuple[TermMark, ...]) -> None:
+    assert objection_of(configuration("2", learners="1"), marks) is None
+
+
+@pytest.mark.parametrize(
+    ("members", "voters"), [(configuration("234", learners="1"), "2"), (configuration("12"), "12")]
+)
+def test_outdated_leader_stops_no_voter_and_no_learner_of_other_voters(members: Configuration, voters: str) -> None:
+    assert objection_of(members, (SECOND, TermMark(5, 4, 5000)), voters) is None

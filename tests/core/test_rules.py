@@ -2984,8 +2984,15 @@ def test_rule_23_leader_and_follower_must_be_a_quorum(members: Configuration, co
 def test_rule_23_question_waits_for_an_entry_of_the_leaders_term() -> None:
     """Before that, the leader may not know all entries that its predecessor has committed."""
     raft = make_leader([2, 2], matched="")
+    step(raft, from_peer(AppendEntriesReply, term=3, match_index=2))
     raft.commit_to(2)
     assert reads.answer_follower(raft, "2", "s2", 3) == ReadIndexAnswer(3, commit_index=2)
+
+
+def test_rule_48_leader_names_no_index_to_a_follower_that_has_accepted_no_probe() -> None:
+    raft = make_leader(matched="3")
+    assert reads.answer_follower(raft, "3", "s3", 3) == ReadIndexAnswer(3, commit_index=2, read_index=2)
+    assert reads.answer_follower(raft, "2", "s2", 3) == ReadIndexAnswer(3)
 
 
 def test_rule_23_question_of_another_store_confirms_nothing() -> None:

@@ -181,11 +181,11 @@ class Run:
         for place in range(list_worker.WORKERS + list_worker.READERS * self._has_leases):
             self._start(place)
 
-    def _start(self, place: int) -> None:
+    def _start(self, place: int, members: dict[str, str] | None = None) -> None:
         id = f"n{place % 3 + 1}"
         mode = ("default", "overlap")[place % 2] if self._mode == "mixed" else self._mode
         name, directory = f"w{len(self._started)}", str(self._directory / id)
-        settings = name, place, self._seed, mode, directory, self._members, self._dial[id], self._mutations
+        settings = name, place, self._seed, mode, directory, members or self._members, self._dial[id], self._mutations
         self._started.append(WorkerProcess(list_worker.Settings(*settings)))
         self._workers.append(self._started[-1])
 

@@ -30,6 +30,7 @@ from list_history import Read, Transaction
 
 import geraft
 import geraft.db
+import geraft.db.link  # a mutation needs a loaded module
 import geraft.opening
 from geraft import signals
 from geraft.core import lease_holders

@@ -1,11 +1,17 @@
-"""Histories of default reads on real processes, while a cluster grows from one voter to three and shrinks (rule 43)."""
+"""Histories of default reads on real processes, while a cluster grows from one voter to three and shrinks (rule 43).
+
+In some runs, the first machine is reset to an image from before the growth (rule 48).
+"""
 
 from __future__ import annotations
 
+import math
+import shutil
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 from broken_package import ROOT
@@ -22,6 +28,13 @@ CHANGE_SECONDS = 0.03
 """About the duration of a change of the voters. A fault during a change begins at a random moment of this time."""
 KEEP_RECORD = ["runtime/reads/sole_voter.py", "self._leases.memory.write(None, SOLE_VOTER_AT)", "pass"]
 """A mutation with which the node does not withdraw its record when the cluster grows."""
+LEARNER_GOES_ON = ["core/standing.py", "if raft.id in voters or not has_our_voters:", "if True:"]
+"""A mutation with which a learner does not stop when its leader was reset, so that its reads alone must be safe."""
+TRUST_INDEX = ["runtime/loop/call_handler.py", "return not call.message or has_matched(", "return True or has_matched("]
+TRUST_VERSION = ["db/history_check.py", "return unmatched is None or (", "return True or ("]
+"""Mutations with which a node, or a reader of a database, takes any number of the leader for one of its own history."""
+SHORT_WAIT_FOR_OWN_NODE = pytest.mark.real_limits("call", call_catch_up_seconds=0.2)
+"""A transaction on a machine with a lost history holds the write lease for as long as it waits for its node."""
 
 
 class GrowthRun(Run):
@@ -105,6 +118,85 @@ class GrowthRun(Run):
             self._order("work")
 
 
+class ResetRun(GrowthRun):
+    """A run in which n1 is reset to an image from before n2 has joined it. Its only step is "reset grow".
+
+    No rule can save the writes between the image and the reset, so the history leaves out all calls of that time.
+    """
+
+    _lost_seconds = 0.0, 0.0
+
+    def _inject(self, fault: str, change: str) -> None:
+        first, image = self._directory / "n1", self._directory / "image"
+        self._rest(self._workers)
+        self._kill(*self._workers)
+        shutil.copytree(first, image, ignore=shutil.ignore_patterns("*.sock"))
+        copied_at = time.monotonic()
+        self._start_machine(0)
+        self._start_machine(1)
+        self._wait_for_calls_on_n2("committed")
+        self._wait_for_commits()
+        self._rest(self._workers)
+        self._kill(*self._workers_of_n1())
+        shutil.rmtree(first)
+        image.rename(first)
+        self._lost_seconds = copied_at, time.monotonic()
+
+        self._start_machine(0, {"n1": self._members["n1"]})
+        self._wait_for_commits()
+        self._wait_for_calls_on_n2("committed", "failed", "unknown", "rolled back")
+        self._rest(self._workers)
+        self._kill(*self._workers)
+        shutil.rmtree(self._directory / "n2")
+        self._start_machine(0)
+        super()._inject("spare", change)
+
+    def _start_machine(self, first_place: int, members: dict[str, str] | None = None) -> None:
+        for place in range(first_place, WORKERS + READERS, 3):
+            self._start(place, members)
+        self._order("work")
+
+    def _wait_for_calls_on_n2(self, *outcomes: str) -> None:
+        """Wait until each worker of n2 has ended several further calls with one of these outcomes."""
+        began_at = time.monotonic()
+
+        def has_calls(worker: WorkerProcess) -> bool:
+            calls = worker.transactions.values()
+            return sum(began_at < one.began < one.ended < math.inf and one.outcome in outcomes for one in calls) >= 4
+
+        self._wait_until("n2 has calls", lambda: all(has_calls(one) for one in self._workers if one.node == "n2"))
+
+    def _history(self) -> list[Any]:
+        copied_at, reset_at = self._lost_seconds
+        return [one for one in super()._history() if not copied_at < one.began < reset_at]
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@SHORT_WAIT_FOR_OWN_NODE
+@pytest.mark.parametrize("mutations", [[], [LEARNER_GOES_ON]], ids=["learner stops", "learner goes on"])
+@pytest.mark.parametrize("mode", GROWTH_MODES)
+def test_rule_48_history_has_no_violation_after_a_reset_of_the_first_machine(
+    tmp_path: Path, mode: str, mutations: list[list[str]]
+) -> None:
+    outcome = ResetRun(tmp_path, mode, seed=1, mutations=mutations).run(["reset grow"], situations=())
+    print(outcome)
+    assert outcome.violations == []
+
+
+@pytest.mark.long
+@SHORT_WAIT_FOR_OWN_NODE
+@pytest.mark.parametrize(
+    ("mode", "mutation", "expected"),
+    [("growing database", TRUST_VERSION, "aborted read"), ("growing cache", TRUST_INDEX, "illegal")],
+)
+def test_rule_48_history_detects_reads_from_the_lost_history(
+    tmp_path: Path, mode: str, mutation: list[str], expected: str
+) -> None:
+    run = ResetRun(tmp_path, mode, seed=1, mutations=[LEARNER_GOES_ON, mutation])
+    assert expected in {violation.partition(":")[0] for violation in run.run(["reset grow"], situations=()).violations}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", GROWTH_MODES)
 def test_rule_43_history_of_a_growing_cluster_has_no_violation(tmp_path: Path, mode: str) -> None:
@@ -136,6 +228,6 @@ def test_rule_43_history_detects_a_record_that_is_not_withdrawn(tmp_path: Path, 
     assert expected in {violation.partition(":")[0] for violation in outcome.violations}
 
 
-def test_mutation_applies() -> None:
-    file, old, _ = KEEP_RECORD
-    assert (ROOT / "geraft" / file).read_text().count(old) == 1
+def test_mutations_apply() -> None:
+    for file, old, _ in (KEEP_RECORD, LEARNER_GOES_ON, TRUST_INDEX, TRUST_VERSION):
+        assert (ROOT / "geraft" / file).read_text().count(old) == 1

@@ -189,6 +189,18 @@ def test_rule_21_clones_of_the_first_machine_join_it_and_so_does_its_image(machi
     machines.wait_until_ready()
 
 
+def test_rule_21_clone_of_the_waiting_second_machine_joins_as_the_third(machines: Machines) -> None:
+    machines.run_alone()
+    machines.start("n2")
+    wait_until("n2 is ready", lambda: machines.is_ready("n2"))
+    machines.stop("n2")
+    machines.copy("n2", "n3")
+    machines.start("n2", "n3")
+    machines.wait_until_ready()
+    assert machines.set_aside() == ["n3"]
+    assert [node.status().membership for node in machines.nodes.values()] == ["voter"] * 3
+
+
 def test_rule_21_image_of_the_first_machine_acknowledges_nothing_until_its_cluster_has_a_leader(
     machines: Machines,
 ) -> None:

@@ -28,6 +28,7 @@ class Asked:
             leader_id="1",
             term=3,
             standing=StoreStanding(is_newcomer=False),
+            store_id="s2",
             commit_index=COMMITTED,
             last_applied=APPLIED,
         )

@@ -237,6 +237,7 @@ class Node:
             committed_index=committed_configuration_index(raft),
             commit_index=raft.commit_index,
             seeks_partner=self.entry.seeks_partner,
+            term_marks=raft.history.marks if raft.leadership is not None else (),
         )
 
     # Connections ------------------------------------------------------------------------------------------------------

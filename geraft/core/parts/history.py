@@ -44,10 +44,14 @@ class History:
         """Record that the offered snapshot has replaced the log."""
         self.end_at(last_entry, self._offered)
 
+    def shows_second_leader(self, theirs: Sequence[TermMark]) -> bool:
+        """Return whether another server has a different mark for one of our terms."""
+        ours = {mark.term: mark for mark in self.marks}
+        return any(ours.get(mark.term, mark) != mark for mark in theirs)
+
     def differs_from(self, theirs: Sequence[TermMark], committed: EntryId) -> bool:
         """Return whether a leader's marks prove that it lacks our committed entry, or that a term had two leaders."""
-        ours = {mark.term: mark for mark in self.marks}
-        if any(ours.get(mark.term, mark) != mark for mark in theirs):
+        if self.shows_second_leader(theirs):
             return True
         begun = [mark.term for mark in theirs if mark.first_index <= committed.index]
         if begun:

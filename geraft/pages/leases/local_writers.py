@@ -177,7 +177,13 @@ class LocalWriters:
         commits = [one for one in (*reply.commits, commit) if one and decode_commit(one).base_version >= head.version]
         if sum(map(len, commits)) > PASSED_BYTES_MAX:
             return None
-        return pb.LeaseRep(place=pb.LEASE_PLACE_HOLDER, version=version, entry_index=entry_index, commits=commits)
+        return pb.LeaseRep(
+            place=pb.LEASE_PLACE_HOLDER,
+            version=version,
+            entry_index=entry_index,
+            commits=commits,
+            term_began_us=reply.term_began_us,
+        )
 
     def leader_changed(self) -> None:
         """Present the leases to the new leader, and make the waiting writers ask it."""

@@ -235,6 +235,7 @@ class WriteQueue:
         reply = pb.LeaseRep(place=pb.LEASE_PLACE_HOLDER, version=head.version, entry_index=head.entry_index)
         reply.commits.extend(commits)
         reply.is_alone = len(self.places) == 1
+        reply.term_began_us = self._raft.term_began_us()
         place.answer(reply)
 
     def answer_if_due(self, place: Place, now: float) -> None:

@@ -14,7 +14,8 @@ A read that takes one round trip has these steps:
    loop adopts the commit index, and the read waits for the app.
 
 The round of heartbeats is needed with more than three voters, on a learner, over gRPC, and with a leader of an earlier
-release. If the follower lacks entries or its app lags, the leader answers the read itself.
+release. The leader answers the read itself if the follower lacks entries, if its app lags, or if the leader has not
+compared their logs yet.
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ class FollowerReads:
                 continue
             question = RemoteCall(
                 CallKind.READ_INDEX,
-                b"",
+                raft.store_id.encode(),
                 deadline=max(call.deadline for call in reads),
                 number=token,
                 sink=self._answered,

@@ -153,10 +153,14 @@ class RaftSignals:
 
     def _alarm(self, effect: Alarm) -> None:
         if effect.cause is AlarmCause.OTHER_HISTORY:
-            self._on_conflict()
             # The exception ends the node loop, so that no further message of this leader changes the log.
-            raise StorageForeign(f"{effect.message}. {OTHER_HISTORY_ADVICE}")
+            raise self.begin_conflict(effect.message)
         self._alarms.report(effect.message)
+
+    def begin_conflict(self, reason: str) -> StorageForeign:
+        """Prepare the node's stop because its log contradicts the leader's, and return the error for that stop."""
+        self._on_conflict()
+        return StorageForeign(f"{reason}. {OTHER_HISTORY_ADVICE}")
 
 
 ALARMS_MAX = 20

@@ -9,7 +9,7 @@ from geraft.core import standing
 from geraft.core.events import RivalMet
 from geraft.core.founding import Wait
 from geraft.core.membership import NO_MEMBERS, is_founded_by
-from geraft.core.standing import Conflict, Doubt, Outdated, Standing, Superseded
+from geraft.core.standing import Conflict, Doubt, OtherHistory, Outdated, Standing, Superseded
 from geraft.errors import BootstrapRefused, GeraftError, StoreOutdated
 from geraft.runtime.startup.member_list import is_undecided
 from geraft.runtime.startup.node_components import NodeComponents
@@ -84,6 +84,8 @@ class StandingWatch:
         while not self._spec.group or self._may_have_rival():
             self._heed_doubt()  # of the start, before the node can be elected
             is_unconfirmed = not (raft.leader_id and raft.standing.is_counted) or raft.lost_data
+            # A learner starts no election, and so keeps a leader that has become silent.
+            is_unconfirmed |= raft.id not in raft.configuration.voter_ids and raft.watch.detector.suspects(raft.now)
             if (self._may_have_rival() or (is_unconfirmed and raft.peer_ids)) and (error := self._objection(advertise)):
                 return error
             self._heed_doubt()
@@ -112,6 +114,8 @@ class StandingWatch:
         copy = standing.conflict_with_original(identity, self._run_id, homes, answers)
         objection = copy or standing.objection_to(raft, identity.cluster_id, self._listed, answers.values())
         self.is_superseded = isinstance(objection, Superseded)
+        if isinstance(objection, OtherHistory):
+            return self._parts.raft_signals.begin_conflict(objection.reason)
         if isinstance(objection, Outdated):
             return self._outdated(objection.reason, f"run geraft remove-server {id} on another machine, ")
         if isinstance(objection, Doubt) or not raft.is_only_voter:  # for the only voter, a proof lasts

@@ -112,7 +112,7 @@ class SeedClient:
                 found[address] = (
                     reply if isinstance(reply, GeraftError) else _standing_in(reply, has_other_name(reply.store_id))
                 )
-            except BadRecord as error:
+            except (BadRecord, BadMessage) as error:
                 found[address] = error
         return found
 
@@ -170,4 +170,5 @@ def _standing_in(reply: pb.ClusterInfoRep, has_other_name: bool) -> Standing:
         has_other_name=has_other_name,
         commit_index=reply.commit_index,
         seeks_partner=reply.seeks_partner,
+        term_marks=wire.checked_term_marks(reply, reply.term),
     )

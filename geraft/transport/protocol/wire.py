@@ -159,7 +159,7 @@ def encode_in_pieces(
                 told=_encode_acknowledged(message.acknowledged),
             )
             if message.term_marks:
-                record.term_marks.extend(map(_encode_term_mark, message.term_marks))
+                record.term_marks.extend(map(encode_term_mark, message.term_marks))
         case AppendEntriesReply():
             record = pb.AppendEntryRep(match_index=message.match_index)
             if message.rejected is not None:
@@ -170,7 +170,7 @@ def encode_in_pieces(
             record = pb.AppendEntryReq(
                 snapshot=_entry_id(message.last_entry),
                 told=_encode_acknowledged(message.acknowledged),
-                term_marks=map(_encode_term_mark, message.term_marks),
+                term_marks=map(encode_term_mark, message.term_marks),
             )
         case Heartbeat():
             record = pb.HeartbeatReq(
@@ -357,7 +357,7 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
             term=term,
             last_entry=last_entry,
             acknowledged=_decode_acknowledged(record),
-            term_marks=_checked_term_marks(record, term),
+            term_marks=checked_term_marks(record, term),
         )
     prev = checked_entry_id(record.prev)
     if prev.term > term:
@@ -391,15 +391,16 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
         commit_index=checked_index(record.commit_index),
         attempt=checked_index(record.attempt),
         acknowledged=_decode_acknowledged(record),
-        term_marks=() if batches else _checked_term_marks(record, term),
+        term_marks=() if batches else checked_term_marks(record, term),
     )
 
 
-def _encode_term_mark(mark: TermMark) -> pb.TermMark:
+def encode_term_mark(mark: TermMark) -> pb.TermMark:
     return pb.TermMark(entry=pb.EntryId(term=mark.term, index=mark.first_index), wall_us=mark.wall_us)
 
 
-def _checked_term_marks(record: pb.AppendEntryReq, term: int) -> tuple[TermMark, ...]:
+def checked_term_marks(record: pb.AppendEntryReq | pb.ClusterInfoRep, term: int) -> tuple[TermMark, ...]:
+    """Return the term marks of a leader of this term. Raises BadMessage."""
     if not record.term_marks:
         return ()
     if len(record.term_marks) > TERM_MARKS_MAX:
