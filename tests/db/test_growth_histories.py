@@ -194,7 +194,8 @@ def test_rule_48_history_detects_reads_from_the_lost_history(
     tmp_path: Path, mode: str, mutation: list[str], expected: str
 ) -> None:
     run = ResetRun(tmp_path, mode, seed=1, mutations=[LEARNER_GOES_ON, mutation])
-    assert expected in {violation.partition(":")[0] for violation in run.run(["reset grow"], situations=()).violations}
+    found = {violation.partition(":")[0] for violation in run.run(["reset grow"], situations=()).violations}
+    assert expected in found and "no progress" not in found
 
 
 @pytest.mark.slow

@@ -16,10 +16,12 @@ from geraft import SqliteStorage
 from geraft.common.time_limits import time_limits
 from geraft.core import standing
 from geraft.db.errors import Unavailable
+from geraft.db.link import DatabaseLink
 from geraft.errors import StorageForeign
 from geraft.node.sole_voter_reader import SoleVoterReader
 from geraft.pages.commands import NO_TOKEN, Source, split_source
 from geraft.recovery import recover
+from geraft.runtime.reads.follower_reads import FollowerReads
 from geraft.security.secret import new_secret
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
@@ -132,7 +134,12 @@ def learner_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("learner_goes_on")
-def test_rule_48_learner_answers_no_current_read_from_a_lost_history(machines: Machines) -> None:
+@pytest.mark.parametrize("asks_by_call", [False, True])
+def test_rule_48_learner_answers_no_current_read_from_a_lost_history(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, asks_by_call: bool
+) -> None:
+    if asks_by_call:  # as a learner of several voters does
+        monkeypatch.setattr(FollowerReads, "confirming_questions", lambda _: None)
     second, worker = lose_history(machines, reuses_term=True)
     first = machines.open("n1", is_alone=True)
     for price in (97, 98, 99):  # the last of these versions has the number of the learner's version
@@ -199,6 +206,7 @@ def test_rule_48_worker_forgets_its_own_commit_that_the_cluster_has_lost(machine
         machines.reset(id)
     machines.open("n1", is_alone=True), machines.open("n2")
     assert query(worker) == 10
+    assert DatabaseLink.of(worker, "default")._own_commit is None, "it would stand in for the next version"
 
 
 def test_rule_48_open_query_does_not_keep_the_next_statement_in_another_history(machines: Machines) -> None:
@@ -212,7 +220,7 @@ def test_rule_48_open_query_does_not_keep_the_next_statement_in_another_history(
         return reply + Source(term_began_us=1, token=NO_TOKEN, node_id="n2").encode()
 
     with closing(geraft.db.connect(first)) as connection, pytest.MonkeyPatch.context() as patch:
-        rows = connection.execute("SELECT price FROM t, (VALUES (1), (2), (3))")
+        rows = connection.execute("SELECT price FROM t, json_each(?)", (str([0] * 10_000),))  # too long to be read ahead
         assert rows.fetchone() == (10,)
         patch.setattr(time_limits, "call_catch_up_seconds", 0.2)  # the query could wait for ever
         patch.setattr(type(first.node), "read", lambda _, *given, **options: read_from_other_history(*given, **options))
