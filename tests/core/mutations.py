@@ -1820,9 +1820,16 @@ MUTATIONS = (
     Mutation(
         "the term of a follower's question is not compared",
         "reads.py",
-        "    if leader is None or term != raft.term:",
-        "    if leader is None:",
+        "    if leader is None or term != raft.term or ",
+        "    if leader is None or ",
         ("test_rule_23_question_confirms_only_the_leader_of_its_term",),
+    ),
+    Mutation(
+        "a follower gets indexes before it has accepted a probe",
+        "reads.py",
+        "each.match_index and ",
+        "",
+        ("test_rule_48_leader_names_no_index_to_a_follower_that_has_accepted_no_probe",),
     ),
     Mutation(
         "any follower confirms its leader",

@@ -27,13 +27,14 @@ QUERY_METHODS = {
     *("progress_of", "refusal_of", "term_at", "was_promoted_by"),
     *("ahead_us", "clock_ahead_seconds", "due_in_seconds", "running_us", "suspect_after_seconds", "suspects"),
     # Of the RaftView that an extension gets. This test also checks their bodies.
+    "term_began_us",
     *("confirming_term", "elected_at", "has_peers", "is_confirmed_by", "is_only_member", "log_holds"),
 }
 """Methods of the core's objects that change no state."""
 
 QUERY_FUNCTIONS = {
     *("agreed_index", "describe_created", "hears_leader", "holds_acknowledged", "is_quorum", "is_settled"),
-    *("answer_follower", "confirming_term", "held_until_seconds", "holds_lease", "read_index"),
+    *("answer_follower", "confirming_term", "has_matched", "held_until_seconds", "holds_lease", "read_index"),
     *("implied_heartbeat", "implied_heartbeat_reply", "is_idle", "quiescent_followers"),
     *("committed_configuration_index", "has_minority_of", "has_moved", "objection_to", "refusal_of"),
 }

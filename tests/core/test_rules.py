@@ -2950,6 +2950,8 @@ def leader_of(members: Configuration) -> Raft:
     raft = make_leader()
     raft.append_own(EntryKind.CONFIGURATION, (b"",), members)
     raft.peers.store_ids |= {id: f"s{id}" for id in members.members}
+    for id in raft.leadership.progress:
+        acknowledge(raft, raft.leadership.noop_index, id)
     return raft
 
 
@@ -2996,7 +2998,8 @@ def test_rule_48_leader_names_no_index_to_a_follower_that_has_accepted_no_probe(
 
 
 def test_rule_23_question_of_another_store_confirms_nothing() -> None:
-    assert reads.answer_follower(make_leader(), "2", "another", 3).read_index == 0
+    for store_id in ("another", "s3"):
+        assert reads.answer_follower(make_leader(), "2", store_id, 3).read_index == 0
 
 
 def test_rule_23_question_of_a_member_with_lost_data_confirms_nothing() -> None:

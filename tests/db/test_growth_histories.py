@@ -176,7 +176,7 @@ class ResetRun(GrowthRun):
 @SHORT_WAIT_FOR_OWN_NODE
 @pytest.mark.parametrize("mutations", [[], [LEARNER_GOES_ON]], ids=["learner stops", "learner goes on"])
 @pytest.mark.parametrize("mode", GROWTH_MODES)
-def test_rule_48_history_has_no_violation_after_a_reset_of_the_first_machine(
+def test_history_has_no_violation_after_a_reset_of_the_first_machine(
     tmp_path: Path, mode: str, mutations: list[list[str]]
 ) -> None:
     outcome = ResetRun(tmp_path, mode, seed=1, mutations=mutations).run(["reset grow"], situations=())
@@ -190,7 +190,7 @@ def test_rule_48_history_has_no_violation_after_a_reset_of_the_first_machine(
     ("mode", "mutation", "expected"),
     [("growing database", TRUST_VERSION, "aborted read"), ("growing cache", TRUST_INDEX, "illegal")],
 )
-def test_rule_48_history_detects_reads_from_the_lost_history(
+def test_history_detects_reads_from_the_lost_history(
     tmp_path: Path, mode: str, mutation: list[str], expected: str
 ) -> None:
     run = ResetRun(tmp_path, mode, seed=1, mutations=[LEARNER_GOES_ON, mutation])

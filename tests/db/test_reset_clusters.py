@@ -220,7 +220,7 @@ def test_rule_48_open_query_does_not_keep_the_next_statement_in_another_history(
         return reply + Source(term_began_us=1, token=NO_TOKEN, node_id="n2").encode()
 
     with closing(geraft.db.connect(first)) as connection, pytest.MonkeyPatch.context() as patch:
-        rows = connection.execute("SELECT price FROM t, json_each(?)", (str([0] * 10_000),))  # too long to be read ahead
+        rows = connection.execute("SELECT price FROM t, json_each(?)", (str([0] * 10_000),))  # not read ahead
         assert rows.fetchone() == (10,)
         patch.setattr(time_limits, "call_catch_up_seconds", 0.2)  # the query could wait for ever
         patch.setattr(type(first.node), "read", lambda _, *given, **options: read_from_other_history(*given, **options))

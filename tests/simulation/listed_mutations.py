@@ -74,7 +74,7 @@ MUTATIONS = (
     Mutation(
         "a copy under another name is not recognised",
         "core/standing.py",
-        "answer.store_id == store_id or is_replaced",
+        "(answer.cluster_id, answer.birth) in originals or is_replaced",
         "False",
         "the store belongs to node",
         21,
