@@ -22,7 +22,7 @@ CORE_NAMES = {"raft", "_raft"}
 CORE_TYPES = re.compile(r"\b(Raft|RaftState|Watched|Leadership|FollowerProgress)\b")
 
 QUERY_METHODS = {
-    *("copy", "get", "items", "keys", "values"),
+    *("copy", "encode", "get", "items", "keys", "values"),
     *("birth_in", "cached", "configuration_at", "has_leases"),
     *("progress_of", "refusal_of", "term_at", "was_promoted_by"),
     *("ahead_us", "clock_ahead_seconds", "due_in_seconds", "running_us", "suspect_after_seconds", "suspects"),
