@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from geraft.pages.commands import Source
+from geraft.pages.sources import Source
 from geraft.pages.state import Head
 
 

@@ -64,19 +64,17 @@ from geraft.pages.commands import (
     DROPPED,
     NO_TOKEN,
     QUEUE_LEVEL,
-    WITH_SOURCE,
     Kind,
     QueuePlace,
     Reply,
-    Source,
     decode_commit,
     decode_request,
     encode_request,
-    split_source,
     turn_topic,
 )
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.files.names import databases_path
+from geraft.pages.sources import NAMES_TERM, WITH_SOURCE, Source, split_source
 from geraft.pages.state import Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.storage.lease_file import LeaseFileReader
@@ -362,7 +360,7 @@ class DatabaseLink:
         else:
             lease.base = UNCONFIRMED
         self._see(self._seen[0], reply.version, reply.entry_index)
-        if reply.term_began_us not in (0, self._history.term_began_us):
+        if NAMES_TERM and reply.term_began_us not in (0, self._history.term_began_us):
             self._note_source(Source(reply.term_began_us, token=b"", node_id=""), is_current=True)
         lease.renewed_at = monotonic()
         lease.phase = GRANTED

@@ -3,6 +3,7 @@
 app          DatabasesApp: the state machine of a node whose app is Structures, and which also holds databases
 extension    DatabasesExtension: the hooks by which the node serves the write leases and the files
 commands     the bytes of commands, queries and replies
+sources      the end of a reply, which names the node and the history that it comes from
 deltas       the bytes of changed pages
 state        DatabaseState: the replicated state of one database, without its pages
 leases/      the queues of writers, which are in the memory of the nodes

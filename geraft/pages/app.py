@@ -23,12 +23,10 @@ from geraft.pages.commands import (
     NO_TOKEN,
     QUEUE_LEVEL,
     TOKEN_BYTES,
-    WITH_SOURCE,
     WRITERS_MAX,
     Kind,
     Reply,
     Request,
-    Source,
     decode_commit,
     decode_pages,
     decode_request,
@@ -52,6 +50,7 @@ from geraft.pages.snapshots.stream import (
     peek,
     peek_page_count,
 )
+from geraft.pages.sources import WITH_SOURCE, Source
 from geraft.pages.space_use import SpaceUse
 from geraft.pages.state import DatabaseState, Head, Writer
 from geraft.pages.upkeep import FileUpkeep

@@ -4,7 +4,7 @@ A request is MARK, its kind, the length of the database's name, the name, the wr
 replicated object begins with MARK, because MessagePack never uses the first byte of MARK.
 
 kind     body
-QUERY    none, or WITH_SOURCE; the only read
+QUERY    none, or WITH_SOURCE (sources.py); the only read
 ACQUIRE  a description of the writer, in UTF-8
 RENEW    none
 RELEASE  none, or from QUEUE_LEVEL on the token of a commit: the command is accepted if that commit is the newest
@@ -41,9 +41,6 @@ COMMIT_HEAD = struct.Struct(f">Q{TOKEN_BYTES}sII")
 """The header of a COMMIT command. Its fields are the version that the transaction is based on, the token of that
 version's commit, the database's new number of pages, and the number of staged pages."""
 REPLY = struct.Struct(f">{len(MARK)}sIQQQB?")
-WITH_SOURCE = b"\x01"
-"""The body of a QUERY whose reply is to end with a Source. Releases before 0.8.0 ignore it."""
-SOURCE = struct.Struct(f">Q{TOKEN_BYTES}s")
 
 
 class Kind(IntEnum):
@@ -113,30 +110,6 @@ class Reply(NamedTuple):
             raise ValueError("the cluster's reply is not in the format of a replicated database")
         _, level, generation, version, entry_index, place, is_accepted = REPLY.unpack(encoded)
         return cls(level, generation, version, entry_index, QueuePlace(place), is_accepted)
-
-
-class Source(NamedTuple):
-    """The node and the history from which a reply comes.
-
-    term_began_us: the Unix time of the first entry of the last term in that node's log; 0 if it is unknown.
-    token: that of the commit that made the reply's version.
-    """
-
-    term_began_us: int
-    token: bytes
-    node_id: str
-
-    def encode(self) -> bytes:
-        return SOURCE.pack(self.term_began_us, self.token) + self.node_id.encode()
-
-
-def split_source(answer: bytes) -> tuple[bytes, Source | None]:
-    """Split the answer to a QUERY into the encoded Reply and its Source, if it has one. Raises ValueError."""
-    id_at = REPLY.size + SOURCE.size
-    if len(answer) < id_at:
-        return answer, None
-    term_began_us, token = SOURCE.unpack_from(answer, REPLY.size)
-    return answer[: REPLY.size], Source(term_began_us, token, answer[id_at:].decode())
 
 
 def check_name(name: str) -> str:

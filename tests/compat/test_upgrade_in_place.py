@@ -83,7 +83,6 @@ def test_site_of_0_5_0_works_with_the_modules_that_it_imports_late(release_050: 
     assert run_upgraded(program, tmp_path, release_050, ROOT) == "0.5.0"
 
 
-@pytest.mark.extended
 def test_flask_site_of_0_5_0_first_uses_a_database_after_the_upgrade(release_050: Path, tmp_path: Path) -> None:
     program = f"""{FLASK}
 store().node.wait_for_leader(60)

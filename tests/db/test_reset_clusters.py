@@ -19,7 +19,8 @@ from geraft.db.errors import Unavailable
 from geraft.db.link import DatabaseLink
 from geraft.errors import StorageForeign
 from geraft.node.sole_voter_reader import SoleVoterReader
-from geraft.pages.commands import NO_TOKEN, Source, split_source
+from geraft.pages.commands import NO_TOKEN
+from geraft.pages.sources import Source, split_source
 from geraft.recovery import recover
 from geraft.runtime.reads.follower_reads import FollowerReads
 from geraft.security.secret import new_secret

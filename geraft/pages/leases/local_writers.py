@@ -13,6 +13,7 @@ from functools import partial
 from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
 from geraft.errors import NoLeader
 from geraft.pages.commands import LEASE_SECONDS, Kind, Request, decode_commit
+from geraft.pages.sources import NAMES_TERM
 from geraft.pages.state import DatabaseState
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.node_view import LoopView
@@ -177,13 +178,10 @@ class LocalWriters:
         commits = [one for one in (*reply.commits, commit) if one and decode_commit(one).base_version >= head.version]
         if sum(map(len, commits)) > PASSED_BYTES_MAX:
             return None
-        return pb.LeaseRep(
-            place=pb.LEASE_PLACE_HOLDER,
-            version=version,
-            entry_index=entry_index,
-            commits=commits,
-            term_began_us=reply.term_began_us,
-        )
+        continued = pb.LeaseRep(place=pb.LEASE_PLACE_HOLDER, version=version, entry_index=entry_index, commits=commits)
+        if NAMES_TERM:
+            continued.term_began_us = reply.term_began_us
+        return continued
 
     def leader_changed(self) -> None:
         """Present the leases to the new leader, and make the waiting writers ask it."""

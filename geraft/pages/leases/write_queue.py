@@ -25,6 +25,7 @@ from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
 from geraft.errors import ProposalDropped
 from geraft.pages.commands import LEASE_SECONDS, Commit, Kind, Request, decode_commit, encode_request
 from geraft.pages.leases.recent_commits import RecentCommits
+from geraft.pages.sources import NAMES_TERM
 from geraft.pages.state import DatabaseState, Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.node_view import LoopView
@@ -235,7 +236,8 @@ class WriteQueue:
         reply = pb.LeaseRep(place=pb.LEASE_PLACE_HOLDER, version=head.version, entry_index=head.entry_index)
         reply.commits.extend(commits)
         reply.is_alone = len(self.places) == 1
-        reply.term_began_us = self._raft.term_began_us()
+        if NAMES_TERM:
+            reply.term_began_us = self._raft.term_began_us()
         place.answer(reply)
 
     def answer_if_due(self, place: Place, now: float) -> None:
