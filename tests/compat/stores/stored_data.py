@@ -1071,11 +1071,14 @@ def write_addresses(directory: Path) -> Held:
 
 
 def read_addresses(directory: Path, held: Held) -> Held:
-    from geraft.transport.protocol.resolver import host_name
+    from geraft.transport.protocol.resolver import NameNotResolved, resolve
 
     _replace_name_server(None)
     with _sqlite_node(directory, "n1", listen=ANY_ADDRESS, insecure=True):
-        return {NAMED_ADDRESS: host_name(NAMED_ADDRESS).places}
+        try:
+            return {NAMED_ADDRESS: resolve(NAMED_ADDRESS)}
+        except NameNotResolved:
+            return {NAMED_ADDRESS: []}
 
 
 # The settings of a site's backup, for programs that have only a URL ---------------------------------------------------
