@@ -129,7 +129,7 @@ def test_rule_18_default_hash_covers_declared_variables_only_after_the_upgrade(t
 
 
 @pytest.mark.extended
-def test_rule_18_upgrade_with_declared_variables_quarantines_no_node(tmp_path: Path) -> None:
+def test_upgrade_with_declared_variables_quarantines_no_node(tmp_path: Path) -> None:
     with ExitStack() as stack:
         site = Site(tmp_path, "HashedShop", stack)
         with site.ordering():

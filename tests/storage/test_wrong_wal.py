@@ -87,7 +87,7 @@ def small_wal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("small_wal")
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 6))])
+@pytest.mark.parametrize("seed", range(1, 4))
 def test_rule_40_each_earlier_or_foreign_wal_is_refused(tmp_path: Path, seed: int) -> None:
     path = tmp_path / "ours" / "log.db"
     for wal in write_history(path.parent, seed, 60):
