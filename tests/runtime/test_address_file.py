@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from weakref import WeakValueDictionary
 
 import pytest
 from listed_nodes import SECRET, Machines
 from name_server import OUTAGES, NameServer, State, name_server
 
+from geraft.node.own_id import own_id
 from geraft.testing.cluster import wait_until
 from geraft.transport.protocol import resolver
 from geraft.transport.protocol.resolver import HostName, NameNotResolved
@@ -44,6 +47,31 @@ def test_new_process_gets_the_addresses_from_the_directory(
         machines.write("n2")
     finally:
         machines.stop(*machines.nodes)
+
+
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_new_process_finds_its_id_without_the_name_server(
+    names: NameServer, outage: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machines = Machines(tmp_path, SECRET)
+    machines.listed = {id: names.add(address) for id, address in machines.listed.items()}
+    file = tmp_path / "n2" / "log.db.addresses"
+    try:
+        machines.start("n1", "n2", "n3")
+        machines.write("n2")
+        wait_until("the addresses are saved", lambda: file.exists() and len(json.loads(file.read_text())) == 3)
+    finally:
+        machines.stop(*machines.nodes)
+    look_up = socket.getaddrinfo
+
+    def without_names(host: str, *others: Any, **options: Any) -> Any:
+        assert not host.endswith(".localhost"), "this lookup would block as long as the system's resolver waits"
+        return look_up(host, *others, **options)
+
+    names.state = outage
+    monkeypatch.setattr(resolver, "_table", WeakValueDictionary())
+    monkeypatch.setattr(socket, "getaddrinfo", without_names)
+    assert own_id(tmp_path / "n2", machines.listed) == "n2"
 
 
 def test_rule_21_name_that_does_not_exist_is_removed_from_the_file(
