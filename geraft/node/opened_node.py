@@ -732,7 +732,8 @@ def _import_unless_short(app_modules: Iterable[str], until_stop: Any, threads: T
     """
 
     def import_node() -> None:
-        with late_import():
+        # A late monkey.patch_all() can break this import. It only saves time, and a takeover repeats it.
+        with suppress(RuntimeError), late_import():
             for name in (*app_modules, "geraft.node.local_route"):
                 import_module(name)
 
