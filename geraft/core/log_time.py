@@ -50,6 +50,12 @@ The delay is needed because a late reply makes a member's clock seem slow until 
 """
 CLOCK_SET_US = 1_000
 """Smallest jump of a wall clock that counts as a reset of the clock. Smaller jumps are measuring noise."""
+TERM_STEP_US = 10_000
+"""Largest step of the calendar at the first entry of a term, while the wall clocks are behind the calendar.
+
+The time of that entry identifies the term (docs/hazards.md, rules 39 and 48). So it must differ between two leaders
+that have started from the same disk image.
+"""
 
 
 class LogClock:
@@ -252,19 +258,21 @@ class LeaderClock:
         Time that is withheld from the entry, because no majority has measured it yet, never counts later. Only an entry
         can begin a lease, so a stall without entries loses no time.
         """
-        latest = self._clock.latest
+        latest, is_first = self._clock.latest, not self.stamped_us
         elapsed_us = max(self.elapsed_us(now_seconds, configuration), latest.elapsed_us + 1)
         withheld_us = self.running_us(now_seconds) - elapsed_us
         if withheld_us > 0:
             self._began_at_seconds += withheld_us / 1e6
         self.stamped_us = elapsed_us
-        return EntryTime(min(elapsed_us, INDEX_MAX), min(self._calendar_us(now_seconds), INDEX_MAX))
+        return EntryTime(min(elapsed_us, INDEX_MAX), min(self._calendar_us(now_seconds, is_first), INDEX_MAX))
 
-    def _calendar_us(self, now_seconds: float) -> int:
+    def _calendar_us(self, now_seconds: float, is_first: bool) -> int:
         """Return the date and time for a new entry: the time that the wall clocks of a majority have reached.
 
         The result is not earlier than the date and time already in the log, unless must_step_back() has decided to set
         them back.
+
+        is_first: whether the entry begins our term.
         """
         wall_us = self._clock.latest.wall_us
         if self._majority_reached_us == -math.inf:
@@ -272,7 +280,10 @@ class LeaderClock:
         if self._steps_back:
             self._steps_back = False
             return max(to_microseconds(now_seconds) + int(self._majority_passed_us), 0)
-        return max(wall_us, to_microseconds(now_seconds) + int(self._majority_reached_us))
+        reached_us = to_microseconds(now_seconds) + int(self._majority_reached_us)
+        if is_first and reached_us < wall_us:
+            return wall_us + reached_us % TERM_STEP_US
+        return max(wall_us, reached_us)
 
     def must_step_back(self, now_seconds: float, configuration: Configuration) -> bool:
         """Return whether the next entry sets the log's date and time back, because a majority's wall clocks have

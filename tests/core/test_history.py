@@ -10,6 +10,7 @@ from core_servers import batch, configuration, from_peer, log_of, make_leader, m
 from geraft.core.effects import Alarm, AlarmCause, Effect, FetchSnapshot, Persist
 from geraft.core.entries import TERM_MARKS_MAX, Ballot, EntryId, EntryTime, StateHash, TermMark
 from geraft.core.events import Applied, PeerConnected, SnapshotFetched, StateHashed
+from geraft.core.log_time import TERM_STEP_US, LeaderClock, LogClock
 from geraft.core.membership import Configuration
 from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, OfferSnapshot
 from geraft.core.parts.app import OwnStateChecks, StateCheckMode
@@ -76,6 +77,20 @@ def test_snapshot_of_the_same_history_brings_its_marks(marks: tuple[TermMark, ..
     )
     step(raft, SnapshotFetched(leader="2", snapshot=snapshot))
     assert (raft.log.base, raft.history.marks) == (last_entry, marks)
+
+
+def test_rule_48_two_starts_of_one_image_get_different_marks_although_the_clock_is_behind() -> None:
+    in_log, voters = EntryTime(5, 2 * 10**15), configuration("1")
+
+    def first_mark(behind_us: int) -> int:
+        clock = LogClock(id="1", latest=in_log, settings=make_raft().settings)
+        clock.read_clocks(1.0, in_log.wall_us - behind_us)
+        leader = LeaderClock(clock, 1.0)
+        clock.advance_to(first := leader.stamp(1.0, voters))
+        assert in_log.wall_us <= first.wall_us == leader.stamp(1.5, voters).wall_us < in_log.wall_us + TERM_STEP_US
+        return first.wall_us
+
+    assert first_mark(600_000_123) != first_mark(600_000_456)
 
 
 def test_mark_of_a_truncated_term_is_dropped() -> None:
