@@ -173,6 +173,9 @@ SELECT_SNAPSHOTS: Final = (
 )
 SELECT_STAMPS: Final = ("SELECT stamp FROM checkpoint", "SELECT stamp FROM log ORDER BY first_index DESC LIMIT 1")
 """Queries for the two places in which the stamp of the last write can be."""
+SELECT_MISSING_COUNT: Final = (
+    "SELECT max(last_index) - min(first_index) + 1 - sum(last_index - first_index + 1) FROM log"
+)
 SELECT_BATCHES: Final = "SELECT first_index, last_index, term, kind, checksum, entries FROM log "
 SELECT_RANGE: Final = (
     SELECT_BATCHES + "WHERE first_index >= ifnull((SELECT max(first_index) FROM log WHERE first_index <= ?), 0)"
@@ -758,7 +761,7 @@ class SqliteStorage(DiskStorage):
                 f" tables describe another log (base {base.index}, checkpoint {checkpoint_index}, terms from"
                 f" {starts[:1]} to {starts[-1:]})"
             )
-        writes = [WriteNumber.of(stamp) for select in SELECT_STAMPS for (stamp,) in reader.execute(select)]
+        writes = list(_last_writes(reader))
         if None in writes or len({write.series for write in writes if write}) != 1:
             raise self._corrupt("the sequence numbers of its writes are damaged")
         self._last_write = max(write for write in writes if write)
@@ -859,9 +862,12 @@ class SqliteStorage(DiskStorage):
             end = self._accepted_wal_end(reader, wal_index)
             has_only_other_writes = False
             if end and of_file is not None:
-                newest = newest_in(read_chunks(self.path + "-wal", 0, end), of_file)
+                wal = self.path + "-wal"
+                newest = newest_in(read_chunks(wal, 0, end), of_file)
                 self._check_wal_continues(of_file, newest, end)
                 has_only_other_writes = not newest
+                if newest_in(read_chunks(wal, 0, _first_commit_end(wal, end)), of_file) > of_file.number + 1:
+                    self._try_wal_with_gap(reader, newest)
             if not tables:
                 return
             try:
@@ -898,8 +904,7 @@ class SqliteStorage(DiskStorage):
         writes: list[WriteNumber | None] = []
         uri = f"file:{quote(os.fsencode(self.path))}?immutable=1"
         with contextlib.suppress(sqlite3.Error, UnicodeError), contextlib.closing(connect(uri, uri=True)) as reader:
-            for select in SELECT_STAMPS:
-                writes += [WriteNumber.of(stamp) for (stamp,) in reader.execute(select)]
+            writes.extend(_last_writes(reader))  # keeps the first one if the second query fails
         return max(filter(None, writes), default=None)
 
     def _check_wal_continues(self, of_file: WriteNumber, newest: int, end: int) -> None:
@@ -919,6 +924,28 @@ class SqliteStorage(DiskStorage):
             if newest_in(read_chunks(wal, end), of_file) > of_file.number:  # The WAL is not old, but damaged.
                 self._check_wal(of_file, end)
             raise self._wrong_wal(StorageCorrupt)
+
+    def _try_wal_with_gap(self, reader: sqlite3.Connection, newest: int) -> None:
+        """Raise StorageCorrupt unless the file is intact together with a WAL that begins after its next write.
+
+        Such a WAL is usually too new for the file. But a crash during a checkpoint can make the file seem older too.
+
+        newest: the number of the WAL's last write.
+        """
+        try:
+            is_intact = reader.execute("PRAGMA quick_check(1)").fetchall() == [("ok",)]
+            is_intact = is_intact and not reader.execute(SELECT_MISSING_COUNT).fetchone()[0]
+            if is_intact and any(write and write.number >= newest for write in _last_writes(reader)):
+                return
+        except sqlite3.OperationalError:
+            raise
+        except sqlite3.DatabaseError:
+            pass
+        raise StorageCorrupt(
+            f"{self.path} is older than {self.path}-wal, and the writes between them are missing. Put back the file"
+            f" that belongs to that WAL. If {self.path} is the right file, move {self.path}-wal away, and keep it",
+            path=self.path,
+        )
 
     def _wrong_wal(self, kind: type[StorageError]) -> StorageError:
         return kind(
@@ -971,6 +998,23 @@ class SqliteStorage(DiskStorage):
         if advice is None or code in DAMAGE_ERRORS:
             return self._corrupt(f"{doing}: {error}")
         return self._failed(doing, error, advice)
+
+
+def _last_writes(reader: sqlite3.Connection) -> Iterator[WriteNumber | None]:
+    """Yield the numbers in the two places that the last write may have stamped; None for a damaged one."""
+    return (WriteNumber.of(stamp) for select in SELECT_STAMPS for (stamp,) in reader.execute(select))
+
+
+def _first_commit_end(wal_path: str, end: int) -> int:
+    """Return the offset at which the first transaction of a WAL ends. end: that of its accepted part.
+
+    Source: https://www.sqlite.org/fileformat2.html, section 4.1.
+    """
+    with open(wal_path, "rb") as wal:
+        for frame in range(32, end, 24 + PAGE_BYTES):
+            if any(os.pread(wal.fileno(), 4, frame + 4)):  # only a commit frame has the size of the database
+                return frame + 24 + PAGE_BYTES
+    return end
 
 
 def _row_of(batch: EntryBatch, stamp: bytes) -> BatchRow:

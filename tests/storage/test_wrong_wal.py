@@ -1,4 +1,4 @@
-"""A WAL that is older than its log, or of another log, is refused by name, and the log stays as it is."""
+"""A WAL that is too old or too new for its log, or of another log, is refused by name. The log stays as it is."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 import tarfile
 from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -97,6 +98,74 @@ def test_rule_40_each_earlier_or_foreign_wal_is_refused(tmp_path: Path, seed: in
     with closing(SqliteStorage(path)) as storage:
         state = storage.open()
         assert storage.read(state.first_index, state.last_entry.index, UNLIMITED)
+
+
+def states_around_checkpoints(directory: Path, *, by_tool: bool = False) -> list[tuple[bytes, bytes]]:
+    """Return the file and the WAL of a growing log, after each checkpoint.
+
+    by_tool: whether a SQL tool makes checkpoints too. These leave the number in the table `checkpoint` behind.
+    """
+    states = [(b"", b"")]
+    with closing(new_store(directory)) as storage:
+        for index in range(2, 200):
+            storage.write(None, [commands(1, index, index, 3000)])
+            if by_tool and index % 5 == 0:
+                with closing(sqlite3.connect(storage.path)) as tool:
+                    tool.execute("PRAGMA wal_checkpoint").fetchall()
+            if (file := Path(storage.path).read_bytes()) != states[-1][0]:
+                states.append((file, wal_of(storage)))
+    return states[1:]
+
+
+@pytest.mark.usefixtures("small_wal")
+def test_rule_40_wal_that_is_too_new_is_refused(tmp_path: Path) -> None:
+    states = states_around_checkpoints(tmp_path / "running")
+    assert len(states) > 4
+    for (file, _), (_, wal) in zip(states, states[2:], strict=False):
+        (tmp_path / "log.db").write_bytes(file)
+        check_refused(tmp_path / "log.db", wal, StorageCorrupt)
+
+
+@pytest.mark.usefixtures("small_wal")
+def test_rule_40_wal_that_is_too_new_opens_only_as_a_whole_log(tmp_path: Path) -> None:
+    """A log that is compacted uses its pages again. So SQLite may find no fault in two files of different moments."""
+    chance, states, refused = random.Random(3), [], 0
+    with closing(new_store(tmp_path / "running")) as storage:
+        for index in range(2, 300):
+            if index % 40 == 0:
+                storage.record_snapshot(snapshot_at(storage))
+                storage.compact(index - 10, UNLIMITED)
+            storage.write(None, [commands(1, index, index, chance.choice((10, 100, 3000)))])
+            states.append((Path(storage.path).read_bytes(), wal_of(storage), index))
+    for (file, _, _), (_, wal, index) in zip(states, states[20:], strict=False):
+        (tmp_path / "log.db").write_bytes(file)
+        (tmp_path / "log.db-wal").write_bytes(wal)
+        try:
+            storage = SqliteStorage(tmp_path / "log.db", synchronous="OFF")
+            state = storage.open()
+        except StorageCorrupt:
+            refused += 1
+            continue
+        with closing(storage):
+            assert state.last_entry.index == index
+            assert storage.read(state.first_index, index, UNLIMITED)[-1].last_index == index
+    assert refused > 100
+
+
+@pytest.mark.usefixtures("small_wal")
+@pytest.mark.parametrize("by_tool", [False, True])
+def test_wal_is_applied_to_any_part_of_its_checkpoint(tmp_path: Path, by_tool: bool) -> None:
+    """After a power failure, the file may have any of the pages that the checkpoint has written."""
+    chance, size = random.Random(1), sqlite_store.PAGE_BYTES
+    for (before, _), (after, wal) in pairwise(states_around_checkpoints(tmp_path / "running", by_tool=by_tool)):
+        before = before.ljust(len(after), b"\0")
+        for _ in range(4):
+            pages = [chance.choice((before, after))[at : at + size] for at in range(0, len(after), size)]
+            (tmp_path / "log.db").write_bytes(b"".join(pages))
+            (tmp_path / "log.db-wal").write_bytes(wal)
+            with closing(SqliteStorage(tmp_path / "log.db", synchronous="OFF")) as storage:
+                last_index = storage.open().last_entry.index
+                assert len(storage.read(1, last_index, UNLIMITED)) == last_index
 
 
 def test_old_wal_is_refused_after_a_checkpoint_by_a_sql_tool(tmp_path: Path) -> None:
