@@ -26,6 +26,7 @@ from geraft.objects.calls import RESULT, method_names
 from geraft.objects.default_hash import pack_comparably
 from geraft.objects.state_digests import Digests, StateDigests
 from geraft.objects.values import DATACLASS
+from geraft.objects.variable_checksums import is_of_variable
 from geraft.replicated.background_work import TimeBudget
 
 log = Logger(__name__)
@@ -128,7 +129,8 @@ class ReplayCheck:
     def note_digests(self, digests: Digests) -> None:
         """Record digests of the present state."""
         if digests and self.last_step and self.outcomes is not None:
-            self._last_digests = self.last_step, digests
+            # An undo runs the same code again. It must not stop a running node for a cache in a declared variable.
+            self._last_digests = self.last_step, {name: digests[name] for name in digests if not is_of_variable(name)}
             self._new_digests.setdefault(self.last_step, {}).update(digests)
 
     def end_batch(self, index: int) -> bytes:

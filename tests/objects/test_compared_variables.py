@@ -141,6 +141,21 @@ def test_query_that_reads_a_missing_key_of_a_defaultdict_changes_no_hash(factory
     assert hash_of(asked.close("a", "b")) == hash_of(Process(*edits).close("a", "b"))
 
 
+def test_query_that_sets_an_empty_default_changes_no_hash() -> None:
+    reading = "return v", "return v.setdefault('x', []), v.setdefault('b', [])"
+    edits = *with_variable("{}", "v.setdefault(account, []).append(1)"), reading
+    asked = Process(*edits)
+    asked.bank.all()
+    assert hash_of(asked.close("a", "b")) == hash_of(Process(*edits).close("a", "b"))
+
+
+def test_order_within_an_initial_value_changes_no_hash() -> None:
+    """That order differs between processes if the value is built from a set."""
+    sizes = "{'s': 1, 'm': 2}", "{'m': 2, 's': 1}", "{'m': 1, 's': 2}"
+    first, same, odd = (hash_of(Process(*with_variable(f"{{'shop': {{'shirt': {each}}}}}"))) for each in sizes)
+    assert first == same and first.contradicts(odd)
+
+
 def test_rule_17_nodes_in_one_process_compare_their_own_values(tmp_path: Path) -> None:
     statement = "v = next(numbers) if account == 'differ' else 0"
     kind = bank_class(*with_variable("0", statement), in_module("numbers = itertools.count()"))
@@ -228,3 +243,17 @@ def test_replay_ignores_the_keys_that_queries_have_added_to_a_defaultdict(tmp_pa
         bank.close("ann")
     with machine.run(*edits) as bank:
         assert bank.all() == (0, 1)
+
+
+def test_undo_goes_on_although_a_query_has_filled_a_declared_cache(tmp_path: Path) -> None:
+    statement, filling = "v.pop(account, None); assert account != 'fail'", ("return v", "return v.setdefault('x', 7)")
+    large_without_public_attributes = 'self.balances = {"bob": 0}', "self._padding = 'x' * 20_000"
+    with Machine(tmp_path).run(*with_variable("{}", statement), filling, large_without_public_attributes) as bank:
+        bank.close("a")
+        bank.all()
+        bank.close("b")
+        parts = bank.node.raft_node._runtime.parts
+        parts.applier.run(lambda: parts.extension.default_hash(), 60, TimeoutError)  # as a state check does
+        with pytest.raises(CommandFailed):
+            bank.close("fail")
+        assert bank.all() == 7
