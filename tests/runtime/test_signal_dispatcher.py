@@ -158,6 +158,14 @@ class Heard:
         self.terms.append(term)
 
 
+def test_receiver_that_follows_a_freed_one_is_connected(running: SignalDispatcher) -> None:
+    """A new object often gets the address of the freed one, which blinker before 1.8 took for a known receiver."""
+    for _ in range(100):
+        heard = Heard(running, signals.role_changed, signals.node_stopped)
+        assert heard.hear in list(signals.role_changed.receivers_for(running._sender))
+        del heard
+
+
 def send(dispatcher: SignalDispatcher, *terms: int) -> None:
     for term in terms:
         dispatcher.send(signals.role_changed, old_role="", new_role="", term=term)
