@@ -7,6 +7,7 @@ memory.py          MemoryStorage
 sqlite.py          SqliteStorage, the default: one file that any SQL tool can read
 sqlite_schema.py   its tables and views, and migrations from earlier formats
 sqlite_file.py     creation and checks of its files, and the locks that protect its WAL
+wal_match.py       whether a WAL belongs to its file
 file.py            FileStorage: append-only files
 segment.py         the format of one of these files
 rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`

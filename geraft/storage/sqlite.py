@@ -18,7 +18,7 @@ Every row has a checksum, so damaged data is refused and never served. Two kinds
 
 SQLite checks its WAL itself, but treats a damaged frame as a write that a crash has torn, and drops all later frames.
 To distinguish damage from a torn write, each write stores its sequence number, the stamp, in `log` or `checkpoint`
-(write_numbers.py). The stamps also reveal a WAL that is older than PATH, or of another log.
+(write_numbers.py). The stamps also reveal a WAL that does not belong to PATH (wal_match.py).
 
 If a B-tree page loses its last rows, the log merely looks shorter. The last entry recorded in `checkpoint` reveals that
 loss.
@@ -46,7 +46,6 @@ from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
-    StorageCorrupt,
     StorageError,
     StorageForeign,
 )
@@ -99,7 +98,8 @@ from geraft.storage.transitions import (
     check_no_gap,
     resolve_overlaps,
 )
-from geraft.storage.write_numbers import CHUNK_BYTES, WriteNumber, contains_stamp, newest_in, read_chunks
+from geraft.storage.wal_match import WalMatch, last_write_without_wal, last_writes
+from geraft.storage.write_numbers import CHUNK_BYTES, WriteNumber, newest_in, read_chunks
 
 log = Logger(__name__)
 
@@ -170,11 +170,6 @@ INSERT_SNAPSHOT: Final = (
 SELECT_SNAPSHOTS: Final = (
     "SELECT snapshot_index, term, size_bytes, bytes_checksum, configuration_index, configuration, sessions, checksum"
     " FROM snapshots ORDER BY snapshot_index"
-)
-SELECT_STAMPS: Final = ("SELECT stamp FROM checkpoint", "SELECT stamp FROM log ORDER BY first_index DESC LIMIT 1")
-"""Queries for the two places in which the stamp of the last write can be."""
-SELECT_MISSING_COUNT: Final = (
-    "SELECT max(last_index) - min(first_index) + 1 - sum(last_index - first_index + 1) FROM log"
 )
 SELECT_BATCHES: Final = "SELECT first_index, last_index, term, kind, checksum, entries FROM log "
 SELECT_RANGE: Final = (
@@ -761,7 +756,7 @@ class SqliteStorage(DiskStorage):
                 f" tables describe another log (base {base.index}, checkpoint {checkpoint_index}, terms from"
                 f" {starts[:1]} to {starts[-1:]})"
             )
-        writes = list(_last_writes(reader))
+        writes = list(last_writes(reader))
         if None in writes or len({write.series for write in writes if write}) != 1:
             raise self._corrupt("the sequence numbers of its writes are damaged")
         self._last_write = max(write for write in writes if write)
@@ -853,28 +848,26 @@ class SqliteStorage(DiskStorage):
         tables: False for a store of an earlier format, whose tables can be checked only after the migration.
         """
         self._check_wal_header()
-        of_file = self._last_write_without_wal()
+        of_file = last_write_without_wal(self.path)
         with contextlib.ExitStack() as stack:
             # Closed after the connection: closing a descriptor drops SQLite's locks on the file.
             wal_index = stack.enter_context(contextlib.ExitStack())
             # Closing a read-only connection writes nothing.
             reader = stack.enter_context(contextlib.closing(self._connect("ro")))
             end = self._accepted_wal_end(reader, wal_index)
-            has_only_other_writes = False
+            match = None
             if end and of_file is not None:
-                wal = self.path + "-wal"
-                newest = newest_in(read_chunks(wal, 0, end), of_file)
-                self._check_wal_continues(of_file, newest, end)
-                has_only_other_writes = not newest
-                if newest_in(read_chunks(wal, 0, _first_commit_end(wal, end)), of_file) > of_file.number + 1:
-                    self._try_wal_with_gap(reader, newest)
+                match = WalMatch(self.path, reader, of_file, end)
+                if match.is_cut_short():
+                    self._check_wal(of_file, end)
+                match.check()
             if not tables:
                 return
             try:
                 self._inspect(reader)
             except (StorageError, sqlite3.DatabaseError) as error:
-                if has_only_other_writes:
-                    raise self._wrong_wal(StorageForeign) from error
+                if match is not None and not match.newest:
+                    raise match.wrong_wal(StorageForeign) from error
                 raise
             self._check_wal(self._last_write, end)
 
@@ -898,61 +891,6 @@ class SqliteStorage(DiskStorage):
         closing.callback(os.close, descriptor)
         (frames,) = struct.unpack_from("=I", os.pread(descriptor, 20, 0).ljust(20, b"\0"), 16)
         return 32 + frames * (24 + PAGE_BYTES) if frames else 0
-
-    def _last_write_without_wal(self) -> WriteNumber | None:
-        """Return the newest write in the file alone; None in format 1, or if a crash has left the file unreadable."""
-        writes: list[WriteNumber | None] = []
-        uri = f"file:{quote(os.fsencode(self.path))}?immutable=1"
-        with contextlib.suppress(sqlite3.Error, UnicodeError), contextlib.closing(connect(uri, uri=True)) as reader:
-            writes.extend(_last_writes(reader))  # keeps the first one if the second query fails
-        return max(filter(None, writes), default=None)
-
-    def _check_wal_continues(self, of_file: WriteNumber, newest: int, end: int) -> None:
-        """Raise StorageError if the WAL is older than the file, or of another log. SQLite would apply any WAL.
-
-        newest: the number of this store's last write in the accepted part of the WAL, which ends at `end`; 0 for none.
-
-        A write reaches the file only through the WAL, and the WAL starts over only with a later write. So the right WAL
-        has the file's last write or a later one, unless only a SQL tool has written to it. The tables can't show that,
-        because a WAL need not contain a page of any particular table.
-        """
-        wal = self.path + "-wal"
-        if not newest:
-            if contains_stamp(read_chunks(wal, 0, end)):
-                raise self._wrong_wal(StorageForeign)
-        elif newest < of_file.number:
-            if newest_in(read_chunks(wal, end), of_file) > of_file.number:  # The WAL is not old, but damaged.
-                self._check_wal(of_file, end)
-            raise self._wrong_wal(StorageCorrupt)
-
-    def _try_wal_with_gap(self, reader: sqlite3.Connection, newest: int) -> None:
-        """Raise StorageCorrupt unless the file is intact together with a WAL that begins after its next write.
-
-        Such a WAL is usually too new for the file. But a crash during a checkpoint can make the file seem older too.
-
-        newest: the number of the WAL's last write.
-        """
-        try:
-            is_intact = reader.execute("PRAGMA quick_check(1)").fetchall() == [("ok",)]
-            is_intact = is_intact and not reader.execute(SELECT_MISSING_COUNT).fetchone()[0]
-            if is_intact and any(write and write.number >= newest for write in _last_writes(reader)):
-                return
-        except sqlite3.OperationalError:
-            raise
-        except sqlite3.DatabaseError:
-            pass
-        raise StorageCorrupt(
-            f"{self.path} is older than {self.path}-wal, and the writes between them are missing. Put back the file"
-            f" that belongs to that WAL. If {self.path} is the right file, move {self.path}-wal away, and keep it",
-            path=self.path,
-        )
-
-    def _wrong_wal(self, kind: type[StorageError]) -> StorageError:
-        return kind(
-            f"{self.path}-wal belongs to another log, or is older than {self.path}, and would overwrite it. If"
-            f" {self.path} is the right file, move {self.path}-wal away, and keep it",
-            path=self.path,
-        )
 
     def _check_wal_header(self) -> None:
         """Raise StorageCorrupt if the WAL header is damaged, in which case SQLite would ignore the whole WAL.
@@ -998,23 +936,6 @@ class SqliteStorage(DiskStorage):
         if advice is None or code in DAMAGE_ERRORS:
             return self._corrupt(f"{doing}: {error}")
         return self._failed(doing, error, advice)
-
-
-def _last_writes(reader: sqlite3.Connection) -> Iterator[WriteNumber | None]:
-    """Yield the numbers in the two places that the last write may have stamped; None for a damaged one."""
-    return (WriteNumber.of(stamp) for select in SELECT_STAMPS for (stamp,) in reader.execute(select))
-
-
-def _first_commit_end(wal_path: str, end: int) -> int:
-    """Return the offset at which the first transaction of a WAL ends. end: that of its accepted part.
-
-    Source: https://www.sqlite.org/fileformat2.html, section 4.1.
-    """
-    with open(wal_path, "rb") as wal:
-        for frame in range(32, end, 24 + PAGE_BYTES):
-            if any(os.pread(wal.fileno(), 4, frame + 4)):  # only a commit frame has the size of the database
-                return frame + 24 + PAGE_BYTES
-    return end
 
 
 def _row_of(batch: EntryBatch, stamp: bytes) -> BatchRow:

@@ -127,7 +127,7 @@ def test_rule_40_wal_that_is_too_new_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("small_wal")
-def test_rule_40_wal_that_is_too_new_opens_only_as_a_whole_log(tmp_path: Path) -> None:
+def test_rule_40_wal_that_is_too_new_brings_back_no_old_vote(tmp_path: Path) -> None:
     """A log that is compacted uses its pages again. So SQLite may find no fault in two files of different moments."""
     chance, states, refused = random.Random(3), [], 0
     with closing(new_store(tmp_path / "running")) as storage:
@@ -135,9 +135,11 @@ def test_rule_40_wal_that_is_too_new_opens_only_as_a_whole_log(tmp_path: Path) -
             if index % 40 == 0:
                 storage.record_snapshot(snapshot_at(storage))
                 storage.compact(index - 10, UNLIMITED)
+            if index % 17 == 0:
+                storage.write(Ballot(index, "n1"), [])
             storage.write(None, [commands(1, index, index, chance.choice((10, 100, 3000)))])
-            states.append((Path(storage.path).read_bytes(), wal_of(storage), index))
-    for (file, _, _), (_, wal, index) in zip(states, states[20:], strict=False):
+            states.append((Path(storage.path).read_bytes(), wal_of(storage), storage._open_state()))
+    for (file, _, _), (_, wal, expected) in zip(states, states[20:], strict=False):
         (tmp_path / "log.db").write_bytes(file)
         (tmp_path / "log.db-wal").write_bytes(wal)
         try:
@@ -147,8 +149,8 @@ def test_rule_40_wal_that_is_too_new_opens_only_as_a_whole_log(tmp_path: Path) -
             refused += 1
             continue
         with closing(storage):
-            assert state.last_entry.index == index
-            assert storage.read(state.first_index, index, UNLIMITED)[-1].last_index == index
+            assert state == expected
+            assert storage.read(state.first_index, state.last_entry.index, UNLIMITED)[-1].last_entry == state.last_entry
     assert refused > 100
 
 
@@ -166,6 +168,70 @@ def test_wal_is_applied_to_any_part_of_its_checkpoint(tmp_path: Path, by_tool: b
             with closing(SqliteStorage(tmp_path / "log.db", synchronous="OFF")) as storage:
                 last_index = storage.open().last_entry.index
                 assert len(storage.read(1, last_index, UNLIMITED)) == last_index
+
+
+def test_wal_is_applied_to_a_torn_file_that_has_lost_its_newest_stamps(tmp_path: Path) -> None:
+    """A tool's checkpoint has overwritten the last rows by parts of a large entry, which have no stamp."""
+    path, size = tmp_path / "running" / "log.db", sqlite_store.PAGE_BYTES
+    with closing(new_store(path.parent)) as storage, closing(sqlite3.connect(path)) as tool:
+        for index in range(2, 30):
+            storage.write(None, [commands(1, index, index, size // 4)])
+        storage.record_snapshot(snapshot_at(storage))
+        storage.write(None, [commands(1, 30, 30)])
+        tool.execute("PRAGMA wal_checkpoint").fetchall()
+        before, newest = path.read_bytes(), storage._last_write.stamp
+        storage.record_snapshot(snapshot_at(storage))
+        storage.compact(30, UNLIMITED)
+        storage.write(None, [commands(1, 31, 31, 20 * size)])
+        wal, expected = wal_of(storage), storage._open_state()
+        tool.execute("PRAGMA wal_checkpoint").fetchall()
+        after = path.read_bytes()
+    pages = [(before[at : at + size], after[at : at + size]) for at in range(0, len(before), size)]
+    torn = b"".join(new if newest in old else old for old, new in pages)
+    assert newest not in torn
+    (tmp_path / "log.db").write_bytes(torn)
+    (tmp_path / "log.db-wal").write_bytes(wal)
+    with closing(SqliteStorage(tmp_path / "log.db")) as storage:
+        assert storage.open() == expected
+
+
+@pytest.mark.parametrize(
+    ("earlier", "sql"),
+    [
+        ("", "ANALYZE"),
+        ("", "CREATE INDEX by_term ON log (term)"),
+        ("", "CREATE TABLE notes (note); DROP TABLE notes"),
+        ("CREATE TABLE notes (note)", "INSERT INTO notes SELECT checksum FROM log, (VALUES (1), (2), (3))"),
+    ],
+)
+def test_wal_of_a_killed_sql_tool_is_applied(tmp_path: Path, earlier: str, sql: str) -> None:
+    """The tool gets pages that a compaction has freed, and the old stamps in them reach its WAL."""
+    with closing(new_store(tmp_path / "running")) as storage:
+        for index in range(2, 600):
+            storage.write(None, [commands(1, index, index, 100)])
+        storage.record_snapshot(snapshot_at(storage))
+        storage.compact(400, UNLIMITED)
+        expected = storage._open_state()
+    with closing(sqlite3.connect(storage.path)) as tool:
+        tool.executescript(f"PRAGMA secure_delete = OFF; {earlier}")
+    with closing(sqlite3.connect(storage.path)) as tool:
+        tool.executescript(f"PRAGMA secure_delete = OFF; {sql}")
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    with closing(SqliteStorage(tmp_path / "killed" / "log.db")) as storage:
+        assert storage.open() == expected
+
+
+def test_rule_40_old_wal_that_changes_only_the_vote_is_refused_beside_the_table_of_a_tool(tmp_path: Path) -> None:
+    """The last write is an append, and its stamp stays visible with the old WAL."""
+    new_store(tmp_path / "running").close()
+    with closing(sqlite3.connect(tmp_path / "running" / "log.db")) as tool:
+        tool.execute("CREATE TABLE notes (note)")
+    with closing(SqliteStorage(tmp_path / "running" / "log.db", synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(Ballot(2), [])
+        old = wal_of(storage)
+        storage.write(Ballot(2, "n2"), [commands(2, 2, 2)])
+    check_refused(Path(storage.path), old, StorageCorrupt)
 
 
 def test_old_wal_is_refused_after_a_checkpoint_by_a_sql_tool(tmp_path: Path) -> None:
