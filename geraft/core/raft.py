@@ -225,6 +225,8 @@ class Raft(RaftState):
             commit.advance_commit_index(self, self.leadership)
         elif self.role is Role.CANDIDATE and event.ballot is not None and event.ballot[:2] == (self.term, self.id):
             election.count_own_vote(self)
+        if self.app.handed_index < self.commit_index:
+            self.hand_to_app()
 
     def settings_changed(self, event: SettingsChanged) -> None:
         """Apply new settings. Leases that we have granted keep their length."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from geraft.core.entries import TermMark
+from geraft.core.entries import NO_ENTRY, EntryId, TermMark
 from geraft.core.membership import Birth, Configuration
 
 if TYPE_CHECKING:
@@ -120,11 +120,17 @@ def committed_configuration_index(raft: RaftState) -> int:
 
 
 def objection_to(
-    raft: RaftState, cluster_id: str, listed: Mapping[str, str], answers: Iterable[Standing]
+    raft: RaftState,
+    cluster_id: str,
+    listed: Mapping[str, str],
+    answers: Iterable[Standing],
+    committed_before: EntryId = NO_ENTRY,
 ) -> Outdated | Conflict | Doubt | None:
     """Return why the server must not continue with its store; None if it may.
 
     Call this after the answers have arrived, so that the server's own log is not older than they are.
+
+    committed_before: the last entry that the server had seen committed before it asked.
     """
     member = raft.configuration.members.get(raft.id)
     if member is None or not raft.was_member:
@@ -133,7 +139,7 @@ def objection_to(
     for answer in answers:
         if answer.is_undecided or answer.store_id == raft.store_id:
             continue
-        if _leads_other_history(answer, raft, cluster_id):
+        if _leads_other_history(answer, raft, cluster_id, committed_before):
             return OtherHistory(raft.describe_conflict(answer.node_id))
         if reason := _why_superseded(raft, cluster_id, answer, listed.get(raft.id, member.address)):
             found = Superseded(
@@ -161,11 +167,12 @@ def _is_of_own_cluster(answer: Standing, raft: RaftState, cluster_id: str) -> bo
     return answer.cluster_id == cluster_id and any(member.store_id in stores for member in theirs)
 
 
-def _leads_other_history(answer: Standing, raft: RaftState, cluster_id: str) -> bool:
+def _leads_other_history(answer: Standing, raft: RaftState, cluster_id: str, committed_before: EntryId) -> bool:
     """Return whether we are a learner, and the leader of our voters lacks entries that we have seen committed.
 
     That leader sends us no probe if its log is from before we joined. A leader with other voters may itself be the
-    outdated one, and a leader of an earlier term may merely be deposed.
+    outdated one, and a leader of an earlier term may merely be deposed. A leader that was resumed from an image of
+    its memory has our marks, but a lower commit index than it has told us.
     """
     voters = raft.configuration.voter_ids
     has_our_voters = answer.configuration.voter_ids == voters and _is_of_own_cluster(answer, raft, cluster_id)
@@ -173,6 +180,8 @@ def _leads_other_history(answer: Standing, raft: RaftState, cluster_id: str) -> 
         return False
     if answer.term < raft.term:
         return raft.history.shows_second_leader(answer.term_marks)
+    if answer.term_marks and answer.term == committed_before.term and answer.commit_index < committed_before.index:
+        return True
     return raft.history.differs_from(answer.term_marks, raft.seen_committed)
 
 

@@ -573,6 +573,8 @@ class RaftState:
         app = self.app
         if self.snapshots.fetched is not None or app.diverged:
             return  # a snapshot is to be installed first, and includes the other entries
+        if self.writes.durable_term != self.term or self.writes.has_replaced_entries:
+            return  # after a crash, the app's files would make entries of the old log seem committed (rule 39)
         bytes_max = self.settings.apply_bytes_max
         while app.handed_index < self.commit_index and (not app.pending or app.pending_bytes < bytes_max):
             self.emit(app.hand_next(self.log, self.commit_index, bytes_max))

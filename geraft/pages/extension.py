@@ -61,23 +61,28 @@ class DatabasesExtension(ObjectExtension):
     def find_files(self, state: StoredState, read_log: ReadLog) -> AppFiles:
         files = self._app.find_files()
         paths = tuple(found.path for found in files if found.kind in (FileKind.DATA, FileKind.EARLIER_FORMAT))
-        unlogged_index = 0
+        unlogged_index = logged_index = 0
         for name in {found.name for found in files if found.kind is FileKind.ROOT}:
-            record = read_record(self._app.databases_directory, name)
-            if record is not None and self._lacks_commit(state, read_log, name, record.root.head):
-                unlogged_index = max(unlogged_index, record.root.head.entry_index)
-        return AppFiles(paths, unlogged_index if paths else 0)
+            if (record := read_record(self._app.databases_directory, name)) is None:
+                continue
+            head = record.root.head
+            has_commit = self._has_commit(state, read_log, name, head)
+            if has_commit:
+                logged_index = max(logged_index, head.entry_index)
+            elif has_commit is not None:
+                unlogged_index = max(unlogged_index, head.entry_index)
+        return AppFiles(paths, unlogged_index if paths else 0, logged_index)
 
-    def _lacks_commit(self, state: StoredState, read_log: ReadLog, name: str, head: Head) -> bool:
-        """Return whether the log certainly does not lead to this version of a database."""
+    def _has_commit(self, state: StoredState, read_log: ReadLog, name: str, head: Head) -> bool | None:
+        """Return whether the log has the entry that has made this version of a database; None if that is unknown."""
         if head.entry_index > state.last_entry.index:
-            return True
-        if head.entry_index <= state.base.index or self._is_wrapped:
             return False
+        if head.entry_index <= state.base.index or self._is_wrapped:
+            return None
         try:
-            return not is_made_by(_read_command(state, read_log, head.entry_index), name, head)
+            return is_made_by(_read_command(state, read_log, head.entry_index), name, head)
         except StorageError:
-            return False  # the node may never need a damaged entry that a snapshot covers
+            return None  # the node may never need a damaged entry that a snapshot covers
 
     def before_restore(self, state: StoredState, read_log: ReadLog) -> Mapping[int, StorageError]:
         super().before_restore(state, read_log)

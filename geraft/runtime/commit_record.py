@@ -63,6 +63,10 @@ class CommitRecord:
             if start.term > state.base.term:
                 self.history.begin_term(recorded.get(start) or self._read_mark(start))
 
+    def note_applied(self, index: int) -> None:
+        """Note that the app's files hold the effects of this entry of the log. The record may be older, or missing."""
+        self.history.earlier_commit_index = max(self.history.earlier_commit_index, index)
+
     def _read(self) -> tuple[Identity | None, EntryId, list[TermMark]]:
         with suppress(OSError, ValueError, TypeError), open(self._path, "rb", opener=open_file) as file:
             checksum, _, content = file.readline(FILE_BYTES_MAX).rstrip().partition(b" ")
@@ -77,6 +81,11 @@ class CommitRecord:
             batches = self._storage.read(start.first_index, start.first_index, 1)
         return TermMark(start.term, start.first_index, batches[0].time.wall_us if batches else 0)
 
+    def save_applied(self, raft: Raft, identity: Identity) -> None:
+        """Record what note_applied() has added. A node that meets a conflict hides the app's files, which showed it."""
+        if self.history.earlier_commit_index > self._written_index:
+            self.save(raft, identity)
+
     def save_if_due(self, raft: Raft, identity: Identity) -> None:
         """Call save(), unless the last record is recent."""
         if raft.now >= self._written_at_seconds + INTERVAL_SECONDS:
@@ -84,7 +93,7 @@ class CommitRecord:
 
     def save(self, raft: Raft, identity: Identity) -> None:
         """Queue a new record if further entries are committed. Call this between two steps of the core."""
-        index = min(raft.commit_index, raft.durable_index)
+        index = min(raft.seen_committed.index, raft.durable_index)
         term = raft.log.term_at(index)
         # Until the term is durable, a restarted node could follow an earlier leader, which may lack these entries.
         if not self._path or index <= self._written_index or term is None or raft.writes.durable_term != raft.term:

@@ -41,10 +41,12 @@ class AppFiles(NamedTuple):
     """The files with data that an app deletes at its start, unless the log and its snapshots lead to them.
 
     unlogged_index: the index of an entry whose effects the files hold, although the log lacks that entry; else 0.
+    logged_index: the index of the last entry of the log whose effects the files are known to hold; else 0.
     """
 
     paths: tuple[str, ...] = ()
     unlogged_index: int = 0
+    logged_index: int = 0
 
 
 class NodeExtension:

@@ -175,6 +175,7 @@ class NodeRuntime:
         if last_index := parts.applier.run(start_extension, start.left(), start.too_long("starting the app")):
             replay_log(life, start, last_index)
         writer.run(parts.app_check.record, start.left(), start.too_long("recording the name of the app"))
+        hub.call(parts.commit_record.save_applied, parts.raft, parts.identity, timeout_seconds=start.left())
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
         self._check_standing(start)

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 from core_servers import batch, configuration, from_peer, log_of, make_leader, make_raft, only, pass_time, sent, step
 
-from geraft.core.effects import Alarm, AlarmCause, Effect, FetchSnapshot, Persist
-from geraft.core.entries import TERM_MARKS_MAX, Ballot, EntryId, EntryTime, StateHash, TermMark
-from geraft.core.events import Applied, PeerConnected, SnapshotFetched, StateHashed
+from geraft.core.effects import Alarm, AlarmCause, Apply, Effect, FetchSnapshot, Persist
+from geraft.core.entries import NO_ENTRY, TERM_MARKS_MAX, Ballot, EntryId, EntryTime, StateHash, TermMark
+from geraft.core.events import Applied, PeerConnected, Persisted, SnapshotFetched, StateHashed
 from geraft.core.log_time import TERM_STEP_US, LeaderClock, LogClock
 from geraft.core.membership import Configuration
 from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, OfferSnapshot
@@ -44,6 +44,17 @@ def causes(effects: list[Effect]) -> list[AlarmCause]:
 def replacement_of(index: int) -> AppendEntries:
     entries = replace(batch(5, index), time=EntryTime(1, 5000))
     return from_peer(AppendEntries, term=5, prev=EntryId(4, index - 1), batches=(entries,), commit_index=0)
+
+
+@pytest.mark.parametrize("is_term_durable", [False, True])
+def test_rule_39_follower_applies_nothing_while_a_crash_could_bring_back_its_old_log(is_term_durable: bool) -> None:
+    """The app's files would then show a commit, and the old term or the old entries would give it another meaning."""
+    raft = make_raft(ballot=Ballot(5 if is_term_durable else 4), log=log_of([2, 2, 4, 4, 4], configuration("123")))
+    index = 6 if is_term_durable else 7  # the last entry is replaced, or one is added
+    effects = step(raft, replace(replacement_of(index), commit_index=index))
+    assert raft.commit_index == index and not only(effects, Apply)
+    (persist,) = only(effects, Persist)
+    assert only(step(raft, Persisted(sequence=persist.sequence, ballot=persist.ballot, last_entry=None)), Apply)
 
 
 def test_rule_39_restarted_follower_replaces_only_uncommitted_entries() -> None:
@@ -136,7 +147,14 @@ def test_rule_17_start_causes_a_bounded_number_of_checks(started: str) -> None:
     assert is_checked()
 
 
-def objection_of(members: Configuration, marks: tuple[TermMark, ...], voters: str = "2") -> object:
+def objection_of(
+    members: Configuration,
+    marks: tuple[TermMark, ...],
+    voters: str = "2",
+    *,
+    commit_index: int = 0,
+    committed_before: EntryId = NO_ENTRY,
+) -> object:
     """Return how server 1, which is in term 4, judges the answer of the leader 2 with these marks and voters."""
     raft = make_raft(ballot=Ballot(4), log=log_of([2, 2, 4, 4, 4], members))
     raft.history = restarted().history
@@ -149,10 +167,27 @@ def objection_of(members: Configuration, marks: tuple[TermMark, ...], voters: st
         configuration=configuration(voters),
         listed={},
         node_id="2",
+        commit_index=commit_index,
         term_marks=marks,
     )
     assert raft.term == 4
-    return objection_to(raft, "ours", {}, [answer])
+    return objection_to(raft, "ours", {}, [answer], committed_before)
+
+
+@pytest.mark.parametrize(
+    ("marks", "committed_before", "stops"),
+    [
+        pytest.param((SECOND, FOURTH), EntryId(4, 5), True, id="the leader has forgotten a commit"),
+        pytest.param((SECOND, FOURTH), EntryId(4, 4), False, id="the learner has gone on since it asked"),
+        pytest.param(SAME_HISTORY, EntryId(4, 5), False, id="a new leader has committed nothing yet"),
+    ],
+)
+def test_rule_39_learner_stops_if_the_commit_index_of_its_leader_has_fallen(
+    marks: tuple[TermMark, ...], committed_before: EntryId, stops: bool
+) -> None:
+    members = configuration("2", learners="1")
+    objection = objection_of(members, marks, commit_index=4, committed_before=committed_before)
+    assert isinstance(objection, OtherHistory) if stops else objection is None
 
 
 @pytest.mark.parametrize("marks", [*OTHER_HISTORIES.values(), (TermMark(2, 2, 2001),)])

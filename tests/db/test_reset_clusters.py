@@ -15,6 +15,7 @@ import geraft.db
 from geraft import SqliteStorage
 from geraft.common.time_limits import time_limits
 from geraft.core import standing
+from geraft.core.parts.history import History
 from geraft.db.errors import Unavailable
 from geraft.db.link import DatabaseLink
 from geraft.errors import StorageForeign
@@ -22,6 +23,7 @@ from geraft.node.sole_voter_reader import SoleVoterReader
 from geraft.pages.commands import NO_TOKEN
 from geraft.pages.sources import Source, split_source
 from geraft.recovery import recover
+from geraft.runtime.commit_record import CommitRecord
 from geraft.runtime.reads.follower_reads import FollowerReads
 from geraft.security.secret import new_secret
 from geraft.structures import Structures
@@ -123,9 +125,83 @@ def test_rule_39_learner_that_is_ahead_of_its_leader_stops_and_keeps_its_data(
     assert "conflicts with the log of this node" in str(node._runtime.life.cause)
     worker.node.stop()
     second.node.stop()
+    assert_learner_has_kept_its_data(machines)
+
+
+def assert_learner_has_kept_its_data(machines: Machines) -> None:
     recover(SqliteStorage(machines.directory / "n2" / "log.db"))
     recovered = machines.open("n2", is_alone=True)
     assert (query(recovered), recovered.dict("prices")["tea"]) == (13, 13)
+
+
+def lose_history_after_the_join(machines: Machines) -> Structures:
+    """Give the learner n2 the prices up to 13, and reset n1 to the price 10, of which n2 knew. Return n2."""
+    first = machines.open("n1", is_alone=True)
+    second = machines.open("n2")
+    set_price(second, 10)
+    first.node.stop()
+    machines.take_image("n1")
+    shutil.copy(machines.directory / "n2" / "log.db.commit", machines.directory / "early.commit")
+    first = machines.open("n1", is_alone=True)
+    for price in (11, 12, 13):
+        set_price(first, price)
+    wait_until("n2 has all entries", lambda: second.node.status().last_applied == first.node.status().commit_index)
+    assert query(second) == 13
+    first.node.stop()
+    machines.reset("n1")
+    return second
+
+
+def wait_for_conflict(second: Structures) -> None:
+    """Wait until the node has failed, and raise its error."""
+    node = second.node.raft_node
+    wait_until("n2 stops", lambda: not node.running)
+    second.node.stop()
+    raise node._runtime.life.cause
+
+
+@pytest.fixture
+def equal_marks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let two starts from one image begin the same term, as if the image had been taken within that term."""
+    begin_term = History.begin_term
+    monkeypatch.setattr(History, "begin_term", lambda self, mark: begin_term(self, mark._replace(wall_us=1)))
+
+
+@pytest.mark.usefixtures("equal_marks", "learner_goes_on")
+@pytest.mark.parametrize("is_deleted", [True, False], ids=["deleted", "outdated"])
+def test_rule_39_database_of_a_learner_shows_commits_that_its_record_lacks(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, is_deleted: bool
+) -> None:
+    lose_history_after_the_join(machines).node.stop()
+    record = machines.directory / "n2" / "log.db.commit"
+    (machines.directory / "early.commit").replace(record)
+    if is_deleted:
+        record.unlink()
+    first = machines.open("n1", is_alone=True)
+    assert query(first) == 10  # n1 is now in the term of the lost writes, and begins the next one among them
+    first.node.stop()
+    first = machines.open("n1", is_alone=True)
+    set_price(first, 99)
+    monkeypatch.setattr(CommitRecord, "save_if_due", lambda *_: None)  # the probe comes before the first tick
+    for _ in range(2):  # the first conflict hides the database
+        with pytest.raises(StorageForeign, match="conflicts with the log of this node"):
+            wait_for_conflict(machines.open("n2"))
+    first.node.stop()
+    assert_learner_has_kept_its_data(machines)
+
+
+@pytest.mark.usefixtures("equal_marks")
+def test_rule_39_learner_stops_if_its_leader_is_resumed_from_an_image_of_its_memory(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(standing, "_why_superseded", lambda *_: "")  # only a node that starts makes this check
+    second = lose_history_after_the_join(machines)
+    wait_until("n2 misses its leader", lambda: second.node.raft_node._runtime._standing._has_missed_leader)
+    first = machines.open("n1", is_alone=True)
+    with pytest.raises(StorageForeign, match="conflicts with the log of this node"):
+        wait_for_conflict(second)
+    first.node.stop()
+    assert_learner_has_kept_its_data(machines)
 
 
 @pytest.fixture

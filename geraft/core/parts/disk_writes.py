@@ -68,6 +68,11 @@ class DiskWrites:
         """Whether the disk has not finished the Persist of an earlier step."""
         return self._persists_sent > self._persists_done
 
+    @property
+    def has_replaced_entries(self) -> bool:
+        """Whether the disk may still hold entries that were removed from the log."""
+        return self._persists_done < self._first_valid_persist
+
     def save_ballot(self) -> None:
         """Write the term and the vote, as they are at the end of this step."""
         self.has_unsaved_ballot = True

@@ -82,6 +82,7 @@ class LogCheck:
                 self._check_new_log("is new", stored, files)
                 self._snapshots_to_keep, self._files_to_keep = stored, files.paths
             return
+        parts.commit_record.note_applied(files.logged_index)
         self._spared = read_spared(parts.storage.path) & (stored - recorded)
         unrecorded = stored - recorded - self._spared
         lost_index = parts.commit_record.lost_index

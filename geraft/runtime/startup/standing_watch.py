@@ -40,6 +40,8 @@ class StandingWatch:
         self._run_id = run_id
         self._seeds = seeds
         self._doubt = ""
+        self._has_missed_leader = True
+        """Whether no leader has answered since the start, or since the leader of this learner was last silent."""
         self.is_superseded = False
         """Whether the last answers have shown that this sole voter must never lead with its store."""
         self._joins_by_itself = spec.has_secret and len(self._listed) > 1
@@ -84,8 +86,10 @@ class StandingWatch:
         while not self._spec.group or self._may_have_rival():
             self._heed_doubt()  # of the start, before the node can be elected
             is_unconfirmed = not (raft.leader_id and raft.standing.is_counted) or raft.lost_data
-            # A learner starts no election, and so keeps a leader that has become silent.
-            is_unconfirmed |= raft.id not in raft.configuration.voter_ids and raft.watch.detector.suspects(raft.now)
+            if raft.id not in raft.configuration.voter_ids:
+                # A learner starts no election, and so keeps a silent leader, which may return from an old image.
+                self._has_missed_leader |= raft.watch.detector.suspects(raft.now)
+                is_unconfirmed |= self._has_missed_leader
             if (self._may_have_rival() or (is_unconfirmed and raft.peer_ids)) and (error := self._objection(advertise)):
                 return error
             self._heed_doubt()
@@ -110,9 +114,13 @@ class StandingWatch:
         if id not in members or not raft.was_member:
             return None
         homes = {members[id].address, advertise, self._listed.get(id, "")} - {""}
+        committed_before = raft.seen_committed
         answers = self._ask({*homes, *self._listed.values(), *(member.address for member in members.values())})
+        self._has_missed_leader &= not any(answer.leader_id == answer.node_id for answer in answers.values())
         copy = standing.conflict_with_original(identity, self._run_id, homes, answers)
-        objection = copy or standing.objection_to(raft, identity.cluster_id, self._listed, answers.values())
+        objection = copy or standing.objection_to(
+            raft, identity.cluster_id, self._listed, answers.values(), committed_before
+        )
         self.is_superseded = isinstance(objection, Superseded)
         if isinstance(objection, OtherHistory):
             return self._parts.raft_signals.begin_conflict(objection.reason)
