@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import geraft
+from geraft.common.time_limits import time_limits
 from geraft.errors import ConfigError
+from geraft.node.opened_node import _import_unless_short
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
@@ -129,6 +133,19 @@ query()
 assert is_importing.wait(60)
 """
     assert "geraft.pages.app" in loaded_by(AS_COMMAND + DJANGO + program, running)
+
+
+def test_import_before_a_takeover_passes_quietly_if_a_late_patch_breaks_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The module raises the error that the locks of a running import raise after monkey.patch_all()."""
+    source = "print('begun')\nraise RuntimeError('cannot release un-acquired lock')"
+    (tmp_path / "patched_meanwhile.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(time_limits, "local_short_command_seconds", 0.0)
+    with (until_stop := threading.Lock()):
+        _import_unless_short(["patched_meanwhile"], until_stop, SimpleNamespace(start=lambda run, name: run()))
+    assert capsys.readouterr() == ("begun\n", "")
 
 
 def test_check_of_a_database_loads_neither_client_nor_structures(unused: Place) -> None:
