@@ -77,12 +77,13 @@ class DatabasesExtension(ObjectExtension):
         """Return whether the log has the entry that has made this version of a database; None if that is unknown."""
         if head.entry_index > state.last_entry.index:
             return False
-        if head.entry_index <= state.base.index or self._is_wrapped:
+        if head.entry_index <= state.base.index:
             return None
         try:
-            return is_made_by(_read_command(state, read_log, head.entry_index), name, head)
+            has_commit = is_made_by(_read_command(state, read_log, head.entry_index), name, head)
         except StorageError:
             return None  # the node may never need a damaged entry that a snapshot covers
+        return None if self._is_wrapped and not has_commit else has_commit  # a wrapper may have changed the command
 
     def before_restore(self, state: StoredState, read_log: ReadLog) -> Mapping[int, StorageError]:
         super().before_restore(state, read_log)

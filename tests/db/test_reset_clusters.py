@@ -21,6 +21,7 @@ from geraft.db.link import DatabaseLink
 from geraft.errors import StorageForeign
 from geraft.node.sole_voter_reader import SoleVoterReader
 from geraft.pages.commands import NO_TOKEN
+from geraft.pages.extension import DatabasesExtension
 from geraft.pages.sources import Source, split_source
 from geraft.recovery import recover
 from geraft.runtime.commit_record import CommitRecord
@@ -168,14 +169,17 @@ def equal_marks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("equal_marks", "learner_goes_on")
-@pytest.mark.parametrize("is_deleted", [True, False], ids=["deleted", "outdated"])
+@pytest.mark.parametrize("case", ["deleted", "outdated", "outdated, and the app is wrapped"])
 def test_rule_39_database_of_a_learner_shows_commits_that_its_record_lacks(
-    machines: Machines, monkeypatch: pytest.MonkeyPatch, is_deleted: bool
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
+    if "wrapped" in case:
+        create = DatabasesExtension.__init__
+        monkeypatch.setattr(DatabasesExtension, "__init__", lambda self, app, _: create(self, app, outer=object()))
     lose_history_after_the_join(machines).node.stop()
     record = machines.directory / "n2" / "log.db.commit"
     (machines.directory / "early.commit").replace(record)
-    if is_deleted:
+    if case == "deleted":
         record.unlink()
     first = machines.open("n1", is_alone=True)
     assert query(first) == 10  # n1 is now in the term of the lost writes, and begins the next one among them
