@@ -54,6 +54,8 @@ class WalMatch:
         """Raise StorageError if the WAL is of another log, or too old or too new for the file."""
         if self.newest and self.newest >= self._of_file.number:
             self._check_no_gap()
+            if self.newest == self._of_file.number and _passes(self._has_older_schema):
+                raise self.wrong_wal(StorageCorrupt)
             return
         has_stamp = self.newest or contains_stamp(read_chunks(self._wal_path, 0, self._end))
         if has_stamp and not _passes(self._is_of_sql_tool):
@@ -82,6 +84,11 @@ class WalMatch:
                     if any(one != other for one, other in zip_longest(rows, alone.execute(select))):
                         return False
         return _is_intact(self._reader)
+
+    def _has_older_schema(self) -> bool:
+        """Return whether a SQL tool has changed the file's schema after the WAL's last write, as VACUUM does too."""
+        with _without_wal(self._path) as alone:
+            return _schema_version(self._reader) < _schema_version(alone)
 
     def _check_no_gap(self) -> None:
         """Raise StorageCorrupt if writes between the file's last one and the WAL's first one are missing.
@@ -131,6 +138,7 @@ def last_write_without_wal(path: str) -> WriteNumber | None:
     """Return the newest write in the file alone; None in format 1, or if a crash has left the file unreadable."""
     writes: list[WriteNumber | None] = []
     with contextlib.suppress(sqlite3.Error, UnicodeError), _without_wal(path) as alone:
+        alone.execute("PRAGMA writable_schema = ON")  # accepts a file that is still shorter than its header says
         writes.extend(last_writes(alone))  # keeps the first one if the second query fails
     return max(filter(None, writes), default=None)
 

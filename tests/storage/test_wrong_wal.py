@@ -170,6 +170,32 @@ def test_wal_is_applied_to_any_part_of_its_checkpoint(tmp_path: Path, by_tool: b
                 assert len(storage.read(1, last_index, UNLIMITED)) == last_index
 
 
+@pytest.mark.usefixtures("small_wal")
+def test_rule_40_wrong_wal_is_refused_beside_a_file_whose_checkpoint_has_only_begun(tmp_path: Path) -> None:
+    """The header already has the new size of the file, so SQLite calls the file alone damaged."""
+    states, size = states_around_checkpoints(tmp_path / "running"), sqlite_store.PAGE_BYTES
+    (_, old_wal), _, (before, _), (after, _), _, (_, new_wal) = states[:6]
+    (tmp_path / "log.db").write_bytes(after[:size] + before[size:])
+    for wal in (old_wal, new_wal):
+        check_refused(tmp_path / "log.db", wal, StorageCorrupt)
+
+
+def test_rule_40_wal_from_before_a_sql_tool_has_moved_the_pages_is_refused(tmp_path: Path) -> None:
+    """The WAL has the last write of the file, as the tool has stored no number."""
+    with closing(new_store(tmp_path / "running")) as storage, closing(sqlite3.connect(storage.path)) as tool:
+        for index in range(2, 100):
+            storage.write(None, [commands(1, index, index, 1000)])
+        storage.record_snapshot(snapshot_at(storage))
+        storage.compact(50, UNLIMITED)
+        tool.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        storage.write(None, [commands(1, 100, 100, 3000)])
+        wal = wal_of(storage)
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    with closing(sqlite3.connect(tmp_path / "killed" / "log.db")) as tool:
+        tool.execute("VACUUM")
+    check_refused(tmp_path / "killed" / "log.db", wal, StorageCorrupt)
+
+
 def test_wal_is_applied_to_a_torn_file_that_has_lost_its_newest_stamps(tmp_path: Path) -> None:
     """A tool's checkpoint has overwritten the last rows by parts of a large entry, which have no stamp."""
     path, size = tmp_path / "running" / "log.db", sqlite_store.PAGE_BYTES
