@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -28,6 +29,7 @@ from geraft.cli.recover import ACCEPT
 from geraft.core.entries import EntryBatch, EntryId, EntryTime
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_snapshot, encode_batch
+from geraft.runtime.loop.node_loop import TICK_RESOLUTION_SECONDS
 from geraft.storage import SqliteStorage
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
@@ -65,6 +67,7 @@ def live(directory: Path, address: str, *indexes: int) -> History:
             if store.node.status().last_applied >= min(index for index in indexes if index not in fulls) - 1:
                 full = client.backup()
                 fulls[full.last_index] = list(full.pieces)
+                time.sleep(TICK_RESOLUTION_SECONDS)  # otherwise the next entry may get the same time
     with open_log_store(directory) as (log, state):
         entries = {index: next(read_batches(log, index, index)) for index in range(1, state.last_entry.index + 1)}
     return History(directory, entries, fulls)
@@ -282,10 +285,10 @@ def test_rule_30_export_refuses_a_snapshot_that_the_log_has_not_recorded(tmp_pat
 def test_rule_30_time_that_stood_still_after_an_early_recovery_is_no_contradiction(
     level: int, wall_seconds: int, matches: bool
 ) -> None:
-    time = pb.AppliedTime(elapsed_us=900, wall_us=wall_seconds * 10**6, generation=100)
+    applied = pb.AppliedTime(elapsed_us=900, wall_us=wall_seconds * 10**6, generation=100)
     head = pb.BackupHead(
-        snapshot=pb.Snapshot(last_entry=pb.EntryId(term=3, index=9), time=time),
-        sessions=pb.SessionTable(time=time, feature_level=level).SerializeToString(),
+        snapshot=pb.Snapshot(last_entry=pb.EntryId(term=3, index=9), time=applied),
+        sessions=pb.SessionTable(time=applied, feature_level=level).SerializeToString(),
     )
     assert Stamp.of_backup(head).matches(Stamp(EntryId(3, 9), EntryTime(5, 110 * 10**6))) == matches
 
