@@ -44,11 +44,7 @@ from geraft.common.platform import sync_file
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind, Pieces
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
-from geraft.errors import (
-    ConfigError,
-    StorageError,
-    StorageForeign,
-)
+from geraft.errors import ConfigError
 from geraft.files import (
     disk_space,
     lengthen,
@@ -84,7 +80,9 @@ from geraft.storage.sqlite_file import (
 from geraft.storage.sqlite_schema import (
     FORMAT_VERSION,
     INITIAL_FORMAT,
+    UPDATE_STAMP,
     checksum_of,
+    last_writes,
     migrate,
     raise_format,
 )
@@ -98,7 +96,7 @@ from geraft.storage.transitions import (
     check_no_gap,
     resolve_overlaps,
 )
-from geraft.storage.wal_match import WalMatch, last_write_without_wal, last_writes
+from geraft.storage.wal_match import WalMatch
 from geraft.storage.write_numbers import CHUNK_BYTES, WriteNumber, newest_in, read_chunks
 
 log = Logger(__name__)
@@ -159,8 +157,6 @@ If the entries were a parameter of the statement, SQLite would copy them twice.
 """
 INSERT_CONFIGURATION: Final = "INSERT INTO configurations (entry_index, checksum, configuration) VALUES (?, ?, ?)"
 CHECKPOINTING: Final = "moving the WAL into the file"
-UPDATE_STAMP: Final = "UPDATE checkpoint SET stamp = ?"
-"""SQL that stores the sequence number (stamp) of a write that adds no row to `log`."""
 UPDATE_BALLOT: Final = "UPDATE ballot SET term = ?, voted_for = ?, silent_seconds = ?, checksum = ?"
 UPDATE_BASE: Final = "UPDATE base SET term = ?, entry_index = ?, snapshots = ?, checksum = ?"
 INSERT_SNAPSHOT: Final = (
@@ -242,7 +238,7 @@ class SqliteStorage(DiskStorage):
             create_store(self.path)
         if (version := check_header(self.path)) < INITIAL_FORMAT:
             self._migrate(version)
-        self._check()
+        newest_in_wal = self._check()
         writer = self._connect("rw")
         try:
             writer.execute(f"PRAGMA synchronous = {self._synchronous}")
@@ -259,6 +255,8 @@ class SqliteStorage(DiskStorage):
         except BaseException:
             writer.close()
             raise
+        # A torn write may stay in the WAL. It must not seem newer than the writes of this run.
+        self._last_write = self._last_write.skip_beyond(newest_in_wal)
         self._writer, self._wal_bytes = writer, WAL_BYTES_MAX // 2
         self._room_bytes = self._wal_bytes + AHEAD_BYTES // 8  # assume that space is left for a few writes
         self._backlog_bytes, self._background_move = 0, None
@@ -842,34 +840,28 @@ class SqliteStorage(DiskStorage):
         finally:
             os.close(descriptor)
 
-    def _check(self, *, tables: bool = True) -> None:
+    def _check(self, *, tables: bool = True) -> int:
         """Raise StorageError if the store is damaged, or if its WAL does not belong to it. Changes nothing.
+
+        Returns the result of _check_wal.
 
         tables: False for a store of an earlier format, whose tables can be checked only after the migration.
         """
         self._check_wal_header()
-        of_file = last_write_without_wal(self.path)
         with contextlib.ExitStack() as stack:
             # Closed after the connection: closing a descriptor drops SQLite's locks on the file.
             wal_index = stack.enter_context(contextlib.ExitStack())
             # Closing a read-only connection writes nothing.
             reader = stack.enter_context(contextlib.closing(self._connect("ro")))
             end = self._accepted_wal_end(reader, wal_index)
-            match = None
-            if end and of_file is not None:
-                match = WalMatch(self.path, reader, of_file, end)
+            if match := WalMatch.of(self.path, reader, end):
                 if match.is_cut_short():
-                    self._check_wal(of_file, end)
+                    self._check_wal(match.of_file, end)
                 match.check()
             if not tables:
-                return
-            try:
-                self._inspect(reader)
-            except (StorageError, sqlite3.DatabaseError) as error:
-                if match is not None and not match.newest:
-                    raise match.wrong_wal(StorageForeign) from error
-                raise
-            self._check_wal(self._last_write, end)
+                return 0
+            self._inspect(reader)
+            return self._check_wal(self._last_write, end)
 
     def _accepted_wal_end(self, reader: sqlite3.Connection, closing: contextlib.ExitStack) -> int:
         """Return the offset at which the part of the WAL that SQLite accepts ends; 0 if it accepts nothing.
@@ -902,8 +894,10 @@ class SqliteStorage(DiskStorage):
             if len(header) > 32 and not has_wal_checksum(header[:32]):
                 raise self._corrupt(f"the header of its WAL is damaged, so the newest entries in {wal.name} are lost")
 
-    def _check_wal(self, stored: WriteNumber, end: int) -> None:
+    def _check_wal(self, stored: WriteNumber, end: int) -> int:
         """Raise StorageCorrupt if SQLite has dropped synced writes from the WAL.
+
+        Returns the highest write number in the part that SQLite has dropped; 0 if there is none.
 
         stored: the last write in the tables.
         end: the offset at which the part of the WAL that SQLite accepted ends.
@@ -912,16 +906,17 @@ class SqliteStorage(DiskStorage):
         are not reliable here: a checkpoint may already have moved newer pages into the file, and older copies of these
         pages in the WAL then hide them.
         """
-        wal = self.path + "-wal"
+        wal, newest = self.path + "-wal", 0
         with contextlib.suppress(FileNotFoundError):
             last = newest_in(read_chunks(wal, 0, end), stored)
             last = last or stored.number  # SQLite accepted nothing, or only writes of a SQL tool
             newest = newest_in(read_chunks(wal, end), stored)
-            if newest > last + 1:
+            if newest > last and not stored._replace(number=last).is_followed_by(newest):
                 raise self._corrupt(
                     f"its WAL is readable only up to write {last} but also contains write {newest}, so the newest"
                     f" entries or votes in {wal} are lost"
                 )
+        return newest
 
     # Errors ----------------------------------------------------------------------------------------------------------
 

@@ -23,10 +23,19 @@ INITIAL_FORMAT: Final = 3
 OLDEST_FORMAT: Final = 1
 APPLICATION_ID: Final = 0x67726674
 """PRAGMA application_id of a geraft store: "grft"."""
+SELECT_STAMPS: Final = ("SELECT stamp FROM checkpoint", "SELECT stamp FROM log ORDER BY first_index DESC LIMIT 1")
+"""Queries for the two places in which the stamp of the last write can be."""
+UPDATE_STAMP: Final = "UPDATE checkpoint SET stamp = ?"
+"""SQL that stores the sequence number (stamp) of a write that adds no row to `log`."""
 
 
 def checksum_of(*values: object) -> int:
     return crc32("\0".join(map(str, values)).encode("utf-8", "surrogatepass"))
+
+
+def last_writes(reader: sqlite3.Connection) -> Iterator[WriteNumber | None]:
+    """Yield the numbers in the two places that the last write may have stamped; None for a damaged one."""
+    return (WriteNumber.of(stamp) for select in SELECT_STAMPS for (stamp,) in reader.execute(select))
 
 
 class Table(NamedTuple):
@@ -177,6 +186,9 @@ def migrate(connection: sqlite3.Connection) -> str:
                 _fill(connection, name, table)
         _update_checksum(connection, "ballot", "term, voted_for, silent_seconds")
         _finish(connection)
+        writes = [write for write in last_writes(connection) if write]
+        if writes and None not in last_writes(connection):  # a damaged stamp stays, and is reported afterwards
+            connection.execute(UPDATE_STAMP, (max(writes).next.stamp,))
     return ""
 
 

@@ -1,8 +1,8 @@
 """Whether a WAL belongs to the file of a SqliteStorage (docs/hazards.md, rule 40). SQLite would apply any WAL.
 
-A write reaches the file only through the WAL, and the WAL starts over only with a later write. So the right WAL has the
-file's last write or a later one, and it leaves out no write. The stamps (write_numbers.py) show that. Where they are
-against a WAL, a trial decides, because a SQL tool or a crash during a checkpoint can make them mislead.
+The number of a write (write_numbers.py) identifies that write, also among copies of a log that have run separately. So
+a WAL continues the file if it has the write that follows the file's last one. A SQL tool stores no number, and a crash
+can tear the file, so a trial also reads the whole log.
 """
 
 from __future__ import annotations
@@ -14,145 +14,163 @@ from collections.abc import Callable, Iterator
 from itertools import zip_longest
 from typing import Final
 from urllib.parse import quote
+from zlib import crc32
 
 from geraft.errors import StorageCorrupt, StorageError, StorageForeign
 from geraft.storage.sqlite_file import PAGE_BYTES, connect
-from geraft.storage.write_numbers import WriteNumber, contains_stamp, newest_in, read_chunks
+from geraft.storage.sqlite_schema import last_writes
+from geraft.storage.write_numbers import SKIP_UNIT, WriteNumber, newest_in, read_chunks
 
-TABLES: Final = ("checkpoint", "ballot", "base", "meta", "terms", "configurations", "snapshots", "log")
-"""The tables of a store. Those that differ most often, and cost least to compare, come first."""
-SELECT_STAMPS: Final = ("SELECT stamp FROM checkpoint", "SELECT stamp FROM log ORDER BY first_index DESC LIMIT 1")
-"""Queries for the two places in which the stamp of the last write can be."""
-SELECT_MISSING_COUNT: Final = (
-    "SELECT max(last_index) - min(first_index) + 1 - sum(last_index - first_index + 1) FROM log"
-)
+TRIAL_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Size above which a file is not read if the WAL continues it, so that a large log does not delay a start."""
+COLUMNS: Final = {
+    "meta": "cluster_id, node_id, store_id",
+    "ballot": "term, voted_for",
+    **dict.fromkeys(("checkpoint", "base", "terms", "configurations", "snapshots", "log"), "*"),
+}
+"""The content of a store by table, without the columns that a migration changes."""
 
 
 class WalMatch:
     """Compares the file of a store with its WAL, and changes neither.
 
     reader: a read-only connection, which sees the file together with the WAL.
-    of_file: the newest write in the file alone.
+    of_file: the last write that the tables of the file alone show.
     end: the offset at which the part of the WAL that SQLite accepts ends.
-    newest: the highest number of a write to this store in that part; 0 if there is none.
     """
 
     def __init__(self, path: str, reader: sqlite3.Connection, of_file: WriteNumber, end: int) -> None:
         self._path = path
         self._wal_path = path + "-wal"
         self._reader = reader
-        self._of_file = of_file
+        self.of_file = of_file
         self._end = end
-        self.newest = newest_in(read_chunks(self._wal_path, 0, end), of_file)
+        transactions = list(self._read_transactions())
+        self._numbers = {number for number, _ in transactions}
+        self._page_count = transactions[-1][1] if transactions else 0
+        self._newest = max(self._numbers, default=0)
+
+    @classmethod
+    def of(cls, path: str, reader: sqlite3.Connection, end: int) -> WalMatch | None:
+        """Return None if there is nothing to compare: the WAL is empty, or no table has a stamp, as in format 1."""
+        if not end:
+            return None
+        with _without_wal(path) as alone:
+            of_file = _last_write(alone)
+        if of_file is None and (of_both := _last_write(reader)):  # a crash has torn the file, or ended its migration
+            of_file = WriteNumber(of_both.series, 0)
+        return cls(path, reader, of_file, end) if of_file else None
 
     def is_cut_short(self) -> bool:
         """Return whether the WAL only seems old, because SQLite does not accept its later part."""
-        number = self._of_file.number
-        return 0 < self.newest < number < newest_in(read_chunks(self._wal_path, self._end), self._of_file)
+        number = self.of_file.number
+        return 0 < self._newest < number < newest_in(read_chunks(self._wal_path, self._end), self.of_file)
 
     def check(self) -> None:
-        """Raise StorageError if the WAL is of another log, or too old or too new for the file."""
-        if self.newest and self.newest >= self._of_file.number:
-            self._check_no_gap()
-            if self.newest == self._of_file.number and _passes(self._has_older_schema):
-                raise self.wrong_wal(StorageCorrupt)
+        """Raise StorageError unless the WAL continues the file or is already part of it, and does not damage it."""
+        is_large = os.path.getsize(self._path) > TRIAL_BYTES_MAX
+        if is_large and self._continues(self.of_file.number) and _passes(self._has_final_size):
             return
-        has_stamp = self.newest or contains_stamp(read_chunks(self._wal_path, 0, self._end))
-        if has_stamp and not _passes(self._is_of_sql_tool):
-            raise self.wrong_wal(StorageCorrupt if self.newest else StorageForeign)
-
-    def wrong_wal(self, kind: type[StorageError]) -> StorageError:
-        """Return the error for a WAL that is old or of another log."""
-        return kind(
-            f"{self._wal_path} belongs to another log, or is older than {self._path}, and would overwrite it. If"
-            f" {self._path} is the right file, move {self._wal_path} away, and keep it",
-            path=self._path,
-        )
-
-    def _is_of_sql_tool(self) -> bool:
-        """Return whether a SQL tool has added something to the file, and the WAL leaves the store's rows as they are.
-
-        Such a tool gets pages that the store has freed, and so writes old stamps to the WAL.
-        """
+        number = newest_in(read_chunks(self._path), self.of_file)  # the tables of a torn file may hide its last write
+        is_whole = _passes(lambda: self._has_final_size() and _is_whole(self._reader))
         with _without_wal(self._path) as alone:
-            names = {name for (name,) in self._reader.execute("SELECT name FROM sqlite_master WHERE rootpage")}
-            if names <= set(TABLES) and _schema_version(self._reader) <= _schema_version(alone):
-                return False
-            present = {name for (name,) in alone.execute("SELECT name FROM sqlite_master")}  # fewer in early formats
-            for select in (f"SELECT * FROM {table} ORDER BY rowid" for table in TABLES if table in present):
-                with contextlib.closing(self._reader.execute(select)) as rows:
-                    if any(one != other for one, other in zip_longest(rows, alone.execute(select))):
-                        return False
-        return _is_intact(self._reader)
+            if number in self._numbers or self._continues(number):
+                # Damage that the file has by itself is reported when it is read, as it is without a WAL.
+                fits = is_whole or not _passes(lambda: _is_whole(alone))
+            elif number < self._newest:
+                # A checkpoint that was interrupted may have overwritten the last writes of the file.
+                is_same_run = self._first_after(number) - number < SKIP_UNIT
+                fits = is_whole and is_same_run and not _passes(lambda: _is_whole(alone))
+            else:
+                fits = is_whole and _passes(lambda: self._is_of_sql_tool(alone))
+        if not fits:
+            raise self._refusal(number)
 
-    def _has_older_schema(self) -> bool:
-        """Return whether a SQL tool has changed the file's schema after the WAL's last write, as VACUUM does too."""
-        with _without_wal(self._path) as alone:
-            return _schema_version(self._reader) < _schema_version(alone)
+    def _read_transactions(self) -> Iterator[tuple[int, int]]:
+        """Yield the highest write number in each transaction, and the number of pages of the database after it.
 
-    def _check_no_gap(self) -> None:
-        """Raise StorageCorrupt if writes between the file's last one and the WAL's first one are missing.
-
-        After a crash during a checkpoint, the tables of the file alone may show too early a write. Then the file has
-        a later stamp in another place, or it is intact only together with the WAL.
-        """
-        of_file = self._of_file
-        first = newest_in(read_chunks(self._wal_path, 0, self._first_commit_end()), of_file)
-        if of_file.number >= first - 1 or newest_in(read_chunks(self._path), of_file) >= first - 1:
-            return
-        with _without_wal(self._path) as alone:
-            is_torn = not _passes(lambda: _is_intact(alone))
-        if not (is_torn and _passes(self._is_whole_log)):
-            raise StorageCorrupt(
-                f"{self._path} is older than {self._wal_path}, and the writes between them are missing. Put back the"
-                f" file that belongs to that WAL. If {self._path} is the right file, move {self._wal_path} away, and"
-                " keep it",
-                path=self._path,
-            )
-
-    def _is_whole_log(self) -> bool:
-        """Return whether both files together are intact, lack no entry, and show the WAL's last write."""
-        reader = self._reader
-        if not _is_intact(reader) or reader.execute(SELECT_MISSING_COUNT).fetchone()[0]:
-            return False
-        return any(write and write.number >= self.newest for write in last_writes(reader))
-
-    def _first_commit_end(self) -> int:
-        """Return the offset at which the first transaction of the WAL ends.
+        The transaction of a SQL tool has no write number, or an old one from a page that was used before.
 
         Source: https://www.sqlite.org/fileformat2.html, section 4.1.
         """
         with open(self._wal_path, "rb") as wal:
-            for frame in range(32, self._end, 24 + PAGE_BYTES):
-                if any(os.pread(wal.fileno(), 4, frame + 4)):  # only a commit frame has the size of the database
-                    return frame + 24 + PAGE_BYTES
-        return self._end
+            number = 0
+            for offset in range(32, self._end, 24 + PAGE_BYTES):
+                frame = os.pread(wal.fileno(), 24 + PAGE_BYTES, offset)
+                number = max(number, self.of_file.newest_in(frame))
+                if page_count := int.from_bytes(frame[4:8], "big"):  # only the last frame of a transaction has it
+                    yield number, page_count
+                    number = 0
+
+    def _continues(self, number: int) -> bool:
+        """Return whether the WAL has the write that follows this one."""
+        return self.of_file._replace(number=number).is_followed_by(self._first_after(number))
+
+    def _first_after(self, number: int) -> int:
+        """Return the lowest number in the WAL that is above this one; 0 if there is none."""
+        return min((one for one in self._numbers if one > number), default=0)
+
+    def _has_final_size(self) -> bool:
+        """Return whether both files together have the size that the WAL's last transaction has left behind."""
+        return bool(self._reader.execute("PRAGMA page_count").fetchone() == (self._page_count,))
+
+    def _is_of_sql_tool(self, alone: sqlite3.Connection) -> bool:
+        """Return whether a SQL tool has added something to the file, and the store's content stays as it is."""
+        reader = self._reader
+        names = {name for (name,) in reader.execute("SELECT name FROM sqlite_master WHERE rootpage")}
+        if names <= COLUMNS.keys() and _schema_version(reader) <= _schema_version(alone):
+            return False
+        for select in (f"SELECT {columns} FROM {table} ORDER BY rowid" for table, columns in COLUMNS.items()):
+            with contextlib.closing(reader.execute(select)) as rows:
+                if any(one != other for one, other in zip_longest(rows, alone.execute(select))):
+                    return False
+        return True
+
+    def _refusal(self, number_of_file: int) -> StorageError:
+        advice = f"If {self._path} is the right file, move {self._wal_path} away, and keep it"
+        if self._newest > number_of_file:
+            return StorageCorrupt(
+                f"{self._wal_path} does not continue {self._path}: that file is older, damaged, or from another copy"
+                f" of the log. Put back the file that belongs to the WAL. {advice}",
+                path=self._path,
+            )
+        return (StorageCorrupt if self._newest else StorageForeign)(
+            f"{self._wal_path} belongs to another log, or is older than {self._path}, and would overwrite it. {advice}",
+            path=self._path,
+        )
 
 
-def last_writes(reader: sqlite3.Connection) -> Iterator[WriteNumber | None]:
-    """Yield the numbers in the two places that the last write may have stamped; None for a damaged one."""
-    return (WriteNumber.of(stamp) for select in SELECT_STAMPS for (stamp,) in reader.execute(select))
-
-
-def last_write_without_wal(path: str) -> WriteNumber | None:
-    """Return the newest write in the file alone; None in format 1, or if a crash has left the file unreadable."""
+def _last_write(reader: sqlite3.Connection) -> WriteNumber | None:
+    """Return the last write that the tables show; None in format 1, or if they are unreadable."""
     writes: list[WriteNumber | None] = []
-    with contextlib.suppress(sqlite3.Error, UnicodeError), _without_wal(path) as alone:
-        alone.execute("PRAGMA writable_schema = ON")  # accepts a file that is still shorter than its header says
-        writes.extend(last_writes(alone))  # keeps the first one if the second query fails
+    with contextlib.suppress(sqlite3.Error, UnicodeError):
+        writes.extend(last_writes(reader))  # keeps the first one if the second query fails
     return max(filter(None, writes), default=None)
 
 
-def _without_wal(path: str) -> contextlib.closing[sqlite3.Connection]:
-    return contextlib.closing(connect(f"file:{quote(os.fsencode(path))}?immutable=1", uri=True))
+@contextlib.contextmanager
+def _without_wal(path: str) -> Iterator[sqlite3.Connection]:
+    with contextlib.closing(connect(f"file:{quote(os.fsencode(path))}?immutable=1", uri=True)) as alone:
+        alone.execute("PRAGMA writable_schema = ON")  # accepts a file that is still shorter than its header says
+        yield alone
+
+
+def _is_whole(reader: sqlite3.Connection) -> bool:
+    """Return whether SQLite finds no damage, and no entry is missing or has a wrong checksum."""
+    if reader.execute("PRAGMA quick_check(1)").fetchall() != [("ok",)]:
+        return False
+    next_index = None
+    select = "SELECT first_index, last_index, checksum, entries FROM log ORDER BY first_index"
+    with contextlib.closing(reader.execute(select)) as rows:
+        for first_index, last_index, checksum, entries in rows:
+            if next_index not in (None, first_index) or not isinstance(entries, bytes) or crc32(entries) != checksum:
+                return False
+            next_index = last_index + 1
+    return True
 
 
 def _schema_version(reader: sqlite3.Connection) -> int:
     return int(reader.execute("PRAGMA schema_version").fetchone()[0])
-
-
-def _is_intact(reader: sqlite3.Connection) -> bool:
-    return reader.execute("PRAGMA quick_check(1)").fetchall() == [("ok",)]
 
 
 def _passes(trial: Callable[[], bool]) -> bool:

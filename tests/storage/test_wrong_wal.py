@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+import secrets
 import shutil
 import sqlite3
 import tarfile
 from contextlib import closing
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -18,8 +20,10 @@ from geraft.cli import main
 from geraft.core.entries import Ballot
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt, StorageForeign
-from geraft.storage import Identity, SqliteStorage
+from geraft.storage import Identity, SqliteStorage, wal_match
 from geraft.storage import sqlite as sqlite_store
+from geraft.storage.sqlite_schema import migrate
+from geraft.storage.write_numbers import SKIP_UNITS_MAX
 from geraft.testing.storage_suite import membership
 
 pytestmark = pytest.mark.slow
@@ -87,7 +91,13 @@ def small_wal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite_store, "REWRITTEN_BYTES_MAX", 100_000)
 
 
-@pytest.mark.usefixtures("small_wal")
+@pytest.fixture(params=["small log", "large log"])
+def any_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "large log":
+        monkeypatch.setattr(wal_match, "TRIAL_BYTES_MAX", 0)
+
+
+@pytest.mark.usefixtures("small_wal", "any_size")
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_rule_40_each_earlier_or_foreign_wal_is_refused(tmp_path: Path, seed: int) -> None:
     path = tmp_path / "ours" / "log.db"
@@ -117,7 +127,7 @@ def states_around_checkpoints(directory: Path, *, by_tool: bool = False) -> list
     return states[1:]
 
 
-@pytest.mark.usefixtures("small_wal")
+@pytest.mark.usefixtures("small_wal", "any_size")
 def test_rule_40_wal_that_is_too_new_is_refused(tmp_path: Path) -> None:
     states = states_around_checkpoints(tmp_path / "running")
     assert len(states) > 4
@@ -126,7 +136,7 @@ def test_rule_40_wal_that_is_too_new_is_refused(tmp_path: Path) -> None:
         check_refused(tmp_path / "log.db", wal, StorageCorrupt)
 
 
-@pytest.mark.usefixtures("small_wal")
+@pytest.mark.usefixtures("small_wal", "any_size")
 def test_rule_40_wal_that_is_too_new_brings_back_no_old_vote(tmp_path: Path) -> None:
     """A log that is compacted uses its pages again. So SQLite may find no fault in two files of different moments."""
     chance, states, refused = random.Random(3), [], 0
@@ -154,7 +164,7 @@ def test_rule_40_wal_that_is_too_new_brings_back_no_old_vote(tmp_path: Path) -> 
     assert refused > 100
 
 
-@pytest.mark.usefixtures("small_wal")
+@pytest.mark.usefixtures("small_wal", "any_size")
 @pytest.mark.parametrize("by_tool", [False, True])
 def test_wal_is_applied_to_any_part_of_its_checkpoint(tmp_path: Path, by_tool: bool) -> None:
     """After a power failure, the file may have any of the pages that the checkpoint has written."""
@@ -194,6 +204,140 @@ def test_rule_40_wal_from_before_a_sql_tool_has_moved_the_pages_is_refused(tmp_p
     with closing(sqlite3.connect(tmp_path / "killed" / "log.db")) as tool:
         tool.execute("VACUUM")
     check_refused(tmp_path / "killed" / "log.db", wal, StorageCorrupt)
+
+
+@pytest.mark.usefixtures("any_size")
+def test_rule_40_wal_is_refused_if_a_sql_tool_has_moved_the_pages_while_it_was_away(tmp_path: Path) -> None:
+    """The WAL continues the file, but its last entry is on a page that the file no longer uses."""
+    with closing(new_store(tmp_path / "running")) as storage:
+        for index in range(2, 100):
+            storage.write(None, [commands(1, index, index, 1000)])
+        storage.record_snapshot(snapshot_at(storage))
+        storage.compact(90, UNLIMITED)
+    with closing(SqliteStorage(storage.path, synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(None, [commands(1, 100, 100)])
+        storage.write(Ballot(2), [])
+        wal = wal_of(storage)
+        shutil.copy(storage.path, tmp_path)
+    with closing(sqlite3.connect(tmp_path / "log.db")) as tool:
+        tool.execute("VACUUM")
+    check_refused(tmp_path / "log.db", wal, StorageCorrupt)
+
+
+def continue_copy(original: Path, directory: Path, size_bytes: int) -> list[tuple[bytes, bytes]]:
+    """Append to a copy of a closed log. Return its file and its WAL after each write."""
+    shutil.copytree(original, directory)
+    states = []
+    with closing(SqliteStorage(directory / "log.db", synchronous="OFF")) as storage:
+        storage.open()
+        for index in range(2, 80):
+            storage.write(None, [replace(commands(1, index, index), commands=[secrets.token_bytes(size_bytes)])])
+            states.append((Path(storage.path).read_bytes(), wal_of(storage)))
+    return states
+
+
+@pytest.mark.usefixtures("small_wal", "any_size")
+@pytest.mark.parametrize("size_bytes", [10, 3000])
+def test_rule_40_wal_of_a_copy_that_has_run_separately_is_refused(
+    tmp_path: Path, size_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both copies make the same number of writes to the same pages, and differ only in the content of the entries."""
+    monkeypatch.setattr(secrets, "randbelow", random.Random(1).randrange)  # a seed decides how much each start skips
+    new_store(tmp_path / "original").close()
+    one, other = (continue_copy(tmp_path / "original", tmp_path / name, size_bytes) for name in ("one", "other"))
+    for ours, theirs in (one, other), (other, one):
+        changed = [(file, wal) for (file, _), (_, wal) in zip(ours, theirs, strict=True) if file != ours[0][0]]
+        assert len(changed) > 50
+        for file, wal in changed:
+            (tmp_path / "log.db").write_bytes(file)
+            check_refused(tmp_path / "log.db", wal, StorageCorrupt)
+
+
+@pytest.mark.usefixtures("small_wal")
+def test_rule_40_earlier_part_of_a_wal_is_refused_beside_a_file_that_its_checkpoint_has_torn(tmp_path: Path) -> None:
+    """The tables of the file alone still show the write that this WAL continues."""
+    new_store(tmp_path / "original").close()
+    states = continue_copy(tmp_path / "original", tmp_path / "running", 3000)
+    before, first_wal = states[0]
+    after = next(file for file, _ in states if file != before)
+    (tmp_path / "log.db").write_bytes(before + after[len(before) :])
+    check_refused(tmp_path / "log.db", first_wal, StorageCorrupt)
+
+
+def without_page(file: bytes, content: bytes) -> bytes:
+    """Return the file with zeros in place of the page that has this content."""
+    size = sqlite_store.PAGE_BYTES
+    start = file.index(content) // size * size
+    return file[:start] + bytes(size) + file[start + size :]
+
+
+def test_rule_40_wal_of_another_copy_is_refused_beside_a_torn_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The WAL has the higher numbers, and replaces the only page that is missing."""
+    new_store(tmp_path / "original").close()
+    skips = iter([0, 1000])
+    monkeypatch.setattr(secrets, "randbelow", lambda _: next(skips))
+    for name in "one", "other":
+        shutil.copytree(tmp_path / "original", tmp_path / name)
+        with closing(SqliteStorage(tmp_path / name / "log.db", synchronous="OFF")) as storage:
+            storage.open()
+            storage.write(None, [replace(commands(1, 2, 2), commands=[b"entry of " + name.encode()])])
+            wal = wal_of(storage)
+    file = (tmp_path / "one" / "log.db").read_bytes()
+    (tmp_path / "log.db").write_bytes(without_page(file, b"entry of one"))
+    check_refused(tmp_path / "log.db", wal, StorageCorrupt)
+
+
+def test_rule_40_wal_that_is_too_new_is_refused_beside_a_damaged_entry(tmp_path: Path) -> None:
+    """The WAL replaces the missing page of the file, but not the damaged one. Only a vote lies in the gap."""
+    with closing(new_store(tmp_path / "running")) as storage, closing(sqlite3.connect(storage.path)) as tool:
+        storage.write(None, [replace(commands(1, 2, 2), commands=[b"intact" * 5000]), commands(1, 3, 3, 3000)])
+        storage.write(None, [replace(commands(1, 4, 4), commands=[b"last" * 750])])
+        tool.execute("PRAGMA wal_checkpoint").fetchall()
+        file = Path(storage.path).read_bytes().replace(b"intact", b"broken")
+        (tmp_path / "log.db").write_bytes(without_page(file, b"lastlast"))
+        storage.write(Ballot(2, "n2"), [])
+        tool.execute("PRAGMA wal_checkpoint").fetchall()
+        storage.write(None, [commands(1, 5, 5)])
+        check_refused(tmp_path / "log.db", wal_of(storage), StorageCorrupt)
+
+
+def test_damaged_entry_does_not_make_the_right_wal_seem_wrong(tmp_path: Path) -> None:
+    """A node may never read that entry again, and would lose writes if the operator moved the WAL away."""
+    with closing(new_store(tmp_path / "running")) as storage:
+        storage.write(None, [replace(commands(1, 2, 2), commands=[b"intact" * 5000]), commands(1, 3, 3, 3000)])
+    with closing(SqliteStorage(storage.path, synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(Ballot(2), [commands(2, 4, 4)])
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    path = tmp_path / "killed" / "log.db"
+    path.write_bytes(path.read_bytes().replace(b"intact", b"broken"))
+    with closing(SqliteStorage(path)) as storage:
+        assert storage.open().last_entry == (2, 4)
+
+
+def test_torn_first_write_of_a_start_is_no_loss_at_any_later_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The torn write has skipped the most numbers, and the short WAL of the next start does not overwrite it."""
+    new_store(tmp_path / "first").close()
+    skips = iter([SKIP_UNITS_MAX - 1, 0, 0])
+    monkeypatch.setattr(secrets, "randbelow", lambda _: next(skips))
+    with closing(SqliteStorage(tmp_path / "first" / "log.db", synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(None, [commands(1, index, index, 3000) for index in range(2, 20)])
+        shutil.copytree(tmp_path / "first", tmp_path / "second")
+    with open(tmp_path / "second" / "log.db-wal", "r+b") as wal:
+        wal.seek(100)
+        wal.write(b"torn")
+    with closing(SqliteStorage(tmp_path / "second" / "log.db", synchronous="OFF")) as storage:
+        assert storage.open().last_entry.index == 1
+        storage.write(Ballot(2), [])
+        shutil.copytree(tmp_path / "second", tmp_path / "third")
+    with closing(SqliteStorage(tmp_path / "third" / "log.db")) as storage:
+        assert storage.open().ballot == Ballot(2)
 
 
 def test_wal_is_applied_to_a_torn_file_that_has_lost_its_newest_stamps(tmp_path: Path) -> None:
@@ -297,6 +441,26 @@ def test_wrong_wal_is_refused_before_a_migration(tmp_path: Path) -> None:
         (tmp_path / "log.db").write_bytes(content.read())
     with closing(new_store(tmp_path / "theirs")) as theirs:
         check_refused(tmp_path / "log.db", wal_of(theirs), StorageForeign)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_wal_of_a_migration_is_applied_to_any_part_of_its_checkpoint(tmp_path: Path, version: int) -> None:
+    path, size = tmp_path / "running.db", sqlite_store.PAGE_BYTES
+    with tarfile.open(Path(__file__).parent / "formats" / f"sqlite-{version}.tar.xz") as archive:
+        content = archive.extractfile("./log")
+        assert content is not None
+        path.write_bytes(before := content.read())
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        assert migrate(connection) == ""
+        wal = Path(f"{path}-wal").read_bytes()
+    after = path.read_bytes()
+    with closing(SqliteStorage(path)) as storage:
+        expected = storage.open()
+    for end in range(0, len(after), size):
+        (tmp_path / "log.db").write_bytes(after[:end] + before[end:])
+        (tmp_path / "log.db-wal").write_bytes(wal)
+        with closing(SqliteStorage(tmp_path / "log.db", synchronous="OFF")) as storage:
+            assert storage.open() == expected
 
 
 RECOVER = ("recover", "--voters", "n1=127.0.0.1:7001", "--yes-i-accept-that-acknowledged-writes-may-be-lost")
