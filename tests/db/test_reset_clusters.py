@@ -140,9 +140,11 @@ def lose_history_after_the_join(machines: Machines) -> Structures:
     first = machines.open("n1", is_alone=True)
     second = machines.open("n2")
     set_price(second, 10)
+    record = machines.directory / "n2" / "log.db.commit"
+    wait_until("n2 has written its commit record", lambda: record.exists() and record.read_bytes())
     first.node.stop()
     machines.take_image("n1")
-    shutil.copy(machines.directory / "n2" / "log.db.commit", machines.directory / "early.commit")
+    shutil.copy(record, machines.directory / "early.commit")
     first = machines.open("n1", is_alone=True)
     for price in (11, 12, 13):
         set_price(first, price)
