@@ -44,7 +44,7 @@ from geraft.common.platform import sync_file
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind, Pieces
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
-from geraft.errors import ConfigError
+from geraft.errors import ConfigError, StorageError
 from geraft.files import (
     disk_space,
     lengthen,
@@ -215,6 +215,8 @@ class SqliteStorage(DiskStorage):
         self._blocked_since: float | None = None
         self._checkpoint_index = 0
         self._last_write = WriteNumber.first()
+        self._skip_beyond: int | None = None
+        """The number of a torn write that stays in the WAL, or 0. None if this run need not skip numbers any more."""
         self._format = INITIAL_FORMAT
 
     def peek_node_id(self) -> str:
@@ -255,8 +257,7 @@ class SqliteStorage(DiskStorage):
         except BaseException:
             writer.close()
             raise
-        # A torn write may stay in the WAL. It must not seem newer than the writes of this run.
-        self._last_write = self._last_write.skip_beyond(newest_in_wal)
+        self._skip_beyond = newest_in_wal if self._last_write.number else None  # a new store has no copies
         self._writer, self._wal_bytes = writer, WAL_BYTES_MAX // 2
         self._room_bytes = self._wal_bytes + AHEAD_BYTES // 8  # assume that space is left for a few writes
         self._backlog_bytes, self._background_move = 0, None
@@ -325,12 +326,12 @@ class SqliteStorage(DiskStorage):
                 self._execute_with_retries(writer, "VACUUM")
                 self._sync_in_full()
                 # VACUUM moves all pages but stores no stamp, so an earlier copy of the WAL would still seem current.
-                self._execute_with_retries(writer, UPDATE_STAMP, (self._last_write.next.stamp,))
-                self._last_write = self._last_write.next
-                self._sync_in_full()
+                self._write_stamp_alone(writer, self._last_write.next)
                 self._wal_bytes += used_bytes
                 self._checkpoint(writer, self._open_state().last_entry.index)
         except (sqlite3.Error, OSError) as error:
+            with contextlib.suppress(sqlite3.Error):
+                writer.execute("ROLLBACK")
             self._failure = self._as_storage_error("shrinking the file", error)
 
     def reset(self, snapshot: Snapshot) -> None:
@@ -388,6 +389,8 @@ class SqliteStorage(DiskStorage):
     def _write(
         self, state: StoredState, identity: Identity | None, ballot: Ballot | None, batches: Sequence[EntryBatch]
     ) -> None:
+        if self._skip_beyond is not None:
+            self._skip_numbers(self._skip_beyond)
         if identity is None and ballot is None and len(batches) == 1 and self._append_row(state, batches[0]):
             return
         writer = self._connected()
@@ -459,6 +462,31 @@ class SqliteStorage(DiskStorage):
             self._checkpoint(writer, batch.last_index)
         return True
 
+    def _skip_numbers(self, beyond: int) -> None:
+        """Make the write numbers of this run differ from those of any copy of the store.
+
+        The numbers before and after the skip are both in the table `checkpoint`, whose page a torn file can't lose. The
+        skip is a small write of its own, because releases before 0.8.0 report a loss if a kill has cut it short.
+        """
+        writer, self._skip_beyond = self._connected(), None
+        try:
+            of_checkpoint, *_ = last_writes(writer)
+            if of_checkpoint != self._last_write:
+                self._write_stamp_alone(writer, self._last_write.next)
+            self._write_stamp_alone(writer, self._last_write.skip_beyond(beyond))
+        except BaseException as error:
+            self._roll_back(writer, error)
+
+    def _write_stamp_alone(self, writer: sqlite3.Connection, write: WriteNumber) -> None:
+        """Store the number of a write that changes no content."""
+        self._execute_with_retries(writer, "BEGIN IMMEDIATE")
+        # This puts the file's header into the WAL, and so shows whether a VACUUM came before or after the write.
+        writer.execute(f"PRAGMA user_version = {self._format}")
+        writer.execute(UPDATE_STAMP, (write.stamp,))
+        writer.execute("COMMIT")
+        self._sync_in_full()
+        self._last_write = write
+
     def _raise_format(self, writer: sqlite3.Connection, due: bool) -> None:
         """Increase the store's format version if `due` is set.
 
@@ -500,6 +528,8 @@ class SqliteStorage(DiskStorage):
         wal_bytes: the approximate number of bytes by which the WAL grows.
         """
         self._writable_state()
+        if self._skip_beyond is not None:
+            self._skip_numbers(self._skip_beyond)
         writer = self._connected()
         self._truncations += cuts
         try:
@@ -857,7 +887,11 @@ class SqliteStorage(DiskStorage):
             if match := WalMatch.of(self.path, reader, end):
                 if match.is_cut_short():
                     self._check_wal(match.of_file, end)
-                match.check()
+                try:
+                    match.check()
+                except StorageError:
+                    if self._accepted_wal_end(reader, wal_index):  # else a SQL tool has emptied the WAL meanwhile
+                        raise
             if not tables:
                 return 0
             self._inspect(reader)

@@ -68,12 +68,12 @@ class WalMatch:
 
     def check(self) -> None:
         """Raise StorageError unless the WAL continues the file or is already part of it, and does not damage it."""
-        is_large = os.path.getsize(self._path) > TRIAL_BYTES_MAX
-        if is_large and self._continues(self.of_file.number) and _passes(self._has_final_size):
-            return
-        number = newest_in(read_chunks(self._path), self.of_file)  # the tables of a torn file may hide its last write
-        is_whole = _passes(lambda: self._has_final_size() and _is_whole(self._reader))
         with _without_wal(self._path) as alone:
+            is_large = os.path.getsize(self._path) > TRIAL_BYTES_MAX
+            if is_large and self._continues(self.of_file.number) and _passes(lambda: self._has_layout_of(alone)):
+                return
+            number = newest_in(read_chunks(self._path), self.of_file)  # a torn file's tables may hide its last write
+            is_whole = _passes(lambda: self._gives_whole_log(alone))
             if number in self._numbers or self._continues(number):
                 # Damage that the file has by itself is reported when it is read, as it is without a WAL.
                 fits = is_whole or not _passes(lambda: _is_whole(alone))
@@ -114,11 +114,20 @@ class WalMatch:
         """Return whether both files together have the size that the WAL's last transaction has left behind."""
         return bool(self._reader.execute("PRAGMA page_count").fetchone() == (self._page_count,))
 
+    def _has_layout_of(self, alone: sqlite3.Connection) -> bool:
+        """Return False if a VACUUM or another change of the schema may have moved pages."""
+        return self._has_final_size() and _schema_version(self._reader) == _schema_version(alone)
+
+    def _gives_whole_log(self, alone: sqlite3.Connection) -> bool:
+        """Return whether both files together are whole, and undo no change of the file's schema."""
+        keeps_schema = _schema_version(self._reader) >= _schema_version(alone)
+        return keeps_schema and self._has_final_size() and _is_whole(self._reader)
+
     def _is_of_sql_tool(self, alone: sqlite3.Connection) -> bool:
-        """Return whether a SQL tool has added something to the file, and the store's content stays as it is."""
+        """Return whether the WAL has no stamp or extends the schema, and leaves the store's content as it is."""
         reader = self._reader
         names = {name for (name,) in reader.execute("SELECT name FROM sqlite_master WHERE rootpage")}
-        if names <= COLUMNS.keys() and _schema_version(reader) <= _schema_version(alone):
+        if self._newest and names <= COLUMNS.keys() and _schema_version(reader) <= _schema_version(alone):
             return False
         for select in (f"SELECT {columns} FROM {table} ORDER BY rowid" for table, columns in COLUMNS.items()):
             with contextlib.closing(reader.execute(select)) as rows:

@@ -49,11 +49,11 @@ class WriteNumber(NamedTuple):
         return WriteNumber(self.series, self.number + 1)
 
     def skip_beyond(self, number: int) -> WriteNumber:
-        """Return a random write number, at least `number`, whose next one counts as the write after this one."""
+        """Return a random write number, above `number`, that counts as the write after this one."""
         if self.number > SKIP_NUMBER_MAX:
-            return self
+            return self.next
         units = max(number - self.number, 0) // SKIP_UNIT + 1 + secrets.randbelow(SKIP_UNITS_MAX)
-        return WriteNumber(self.series, self.number + units * SKIP_UNIT + self._skip_remainder)
+        return WriteNumber(self.series, self.number + 1 + units * SKIP_UNIT + self._skip_remainder)
 
     def is_followed_by(self, number: int) -> bool:
         """Return whether no write lies between this write and the one with that number."""

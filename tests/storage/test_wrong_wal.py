@@ -7,10 +7,11 @@ import secrets
 import shutil
 import sqlite3
 import tarfile
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -23,7 +24,7 @@ from geraft.errors import StorageCorrupt, StorageForeign
 from geraft.storage import Identity, SqliteStorage, wal_match
 from geraft.storage import sqlite as sqlite_store
 from geraft.storage.sqlite_schema import migrate
-from geraft.storage.write_numbers import SKIP_UNITS_MAX
+from geraft.storage.write_numbers import SKIP_UNIT, SKIP_UNITS_MAX
 from geraft.testing.storage_suite import membership
 
 pytestmark = pytest.mark.slow
@@ -207,8 +208,11 @@ def test_rule_40_wal_from_before_a_sql_tool_has_moved_the_pages_is_refused(tmp_p
 
 
 @pytest.mark.usefixtures("any_size")
-def test_rule_40_wal_is_refused_if_a_sql_tool_has_moved_the_pages_while_it_was_away(tmp_path: Path) -> None:
-    """The WAL continues the file, but its last entry is on a page that the file no longer uses."""
+@pytest.mark.parametrize("sql", ["VACUUM", "CREATE INDEX by_term ON log (term)"])
+def test_rule_40_wal_is_refused_if_a_sql_tool_has_written_to_the_file_while_it_was_away(
+    tmp_path: Path, sql: str
+) -> None:
+    """The WAL continues the file. But the tool has moved the page of the last entry, or has taken a free page."""
     with closing(new_store(tmp_path / "running")) as storage:
         for index in range(2, 100):
             storage.write(None, [commands(1, index, index, 1000)])
@@ -216,12 +220,16 @@ def test_rule_40_wal_is_refused_if_a_sql_tool_has_moved_the_pages_while_it_was_a
         storage.compact(90, UNLIMITED)
     with closing(SqliteStorage(storage.path, synchronous="OFF")) as storage:
         storage.open()
+        storage.write(Ballot(1), [])
+        if sql == "VACUUM":
+            with closing(sqlite3.connect(storage.path)) as tool:
+                tool.execute("PRAGMA wal_checkpoint").fetchall()  # the next WAL lacks the header of the file
         storage.write(None, [commands(1, 100, 100)])
         storage.write(Ballot(2), [])
         wal = wal_of(storage)
         shutil.copy(storage.path, tmp_path)
     with closing(sqlite3.connect(tmp_path / "log.db")) as tool:
-        tool.execute("VACUUM")
+        tool.execute(sql)
     check_refused(tmp_path / "log.db", wal, StorageCorrupt)
 
 
@@ -318,38 +326,88 @@ def test_damaged_entry_does_not_make_the_right_wal_seem_wrong(tmp_path: Path) ->
         assert storage.open().last_entry == (2, 4)
 
 
-def test_torn_first_write_of_a_start_is_no_loss_at_any_later_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The torn write has skipped the most numbers, and the short WAL of the next start does not overwrite it."""
-    new_store(tmp_path / "first").close()
-    skips = iter([SKIP_UNITS_MAX - 1, 0, 0])
+def test_torn_skip_is_no_loss_at_any_later_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The torn write has skipped the most numbers, and stays behind the end of a WAL that has started over."""
+    skips = iter([SKIP_UNITS_MAX - 1, 0])
     monkeypatch.setattr(secrets, "randbelow", lambda _: next(skips))
-    with closing(SqliteStorage(tmp_path / "first" / "log.db", synchronous="OFF")) as storage:
-        storage.open()
-        storage.write(None, [commands(1, index, index, 3000) for index in range(2, 20)])
+    with closing(new_store(tmp_path / "first")) as storage:
+        storage.write(None, [commands(1, 2, 2, 30_000)])
+        storage._skip_numbers(0)
+        wal = wal_of(storage)
+        torn_at = wal.index(storage._last_write.stamp) - 100
         shutil.copytree(tmp_path / "first", tmp_path / "second")
-    with open(tmp_path / "second" / "log.db-wal", "r+b") as wal:
-        wal.seek(100)
-        wal.write(b"torn")
+    (tmp_path / "second" / "log.db-wal").write_bytes(wal[:torn_at] + b"torn" + wal[torn_at + 4 :])
     with closing(SqliteStorage(tmp_path / "second" / "log.db", synchronous="OFF")) as storage:
-        assert storage.open().last_entry.index == 1
+        assert storage.open().last_entry.index == 2
+        with closing(sqlite3.connect(storage.path)) as tool:
+            tool.execute("PRAGMA wal_checkpoint").fetchall()
         storage.write(Ballot(2), [])
         shutil.copytree(tmp_path / "second", tmp_path / "third")
     with closing(SqliteStorage(tmp_path / "third" / "log.db")) as storage:
         assert storage.open().ballot == Ballot(2)
 
 
-def test_wal_is_applied_to_a_torn_file_that_has_lost_its_newest_stamps(tmp_path: Path) -> None:
+def test_first_write_of_a_start_has_the_number_after_one_that_is_already_stored(tmp_path: Path) -> None:
+    """Releases before 0.8.0 accept a write that a kill has cut short only if it has the next number."""
+    new_store(tmp_path).close()
+    with closing(SqliteStorage(tmp_path / "log.db", synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(None, [commands(1, 2, 2, 30_000)])
+        last, wal = storage._last_write, wal_of(storage)
+    assert last.number > SKIP_UNIT
+    assert last._replace(number=last.number - 1).stamp in wal[: wal.index(last.stamp)]
+
+
+@pytest.mark.usefixtures("any_size")
+def test_rule_40_wal_from_after_a_vacuum_is_refused_beside_the_file_from_before(tmp_path: Path) -> None:
+    """The VACUUM has moved the pages, and has kept their number."""
+    with closing(new_store(tmp_path / "running")) as storage:
+        for index in range(2, 30):
+            storage.write(None, [commands(1, index, index, 10_000)])
+    shutil.copy(storage.path, tmp_path)
+    with closing(sqlite3.connect(storage.path)) as tool:
+        tool.execute("VACUUM")
+    assert Path(storage.path).stat().st_size == (tmp_path / "log.db").stat().st_size
+    with closing(SqliteStorage(storage.path, synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(None, [commands(1, 30, 30)])
+        check_refused(tmp_path / "log.db", wal_of(storage), StorageCorrupt)
+
+
+def test_wal_that_a_sql_tool_empties_during_the_start_is_not_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def empty_wal_first(path: str, *arguments: Any) -> wal_match.WalMatch | None:
+        with closing(sqlite3.connect(path)) as tool:
+            assert tool.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall() == [(0, 0, 0)]
+        return match_of(path, *arguments)
+
+    with closing(new_store(tmp_path / "running")) as storage:
+        expected, match_of = storage._open_state(), wal_match.WalMatch.of
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    monkeypatch.setattr(wal_match.WalMatch, "of", empty_wal_first)
+    with closing(SqliteStorage(tmp_path / "killed" / "log.db")) as storage:
+        assert storage.open() == expected
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_wal_is_applied_to_a_torn_file_that_has_lost_its_newest_stamps(tmp_path: Path, restarts: bool) -> None:
     """A tool's checkpoint has overwritten the last rows by parts of a large entry, which have no stamp."""
     path, size = tmp_path / "running" / "log.db", sqlite_store.PAGE_BYTES
-    with closing(new_store(path.parent)) as storage, closing(sqlite3.connect(path)) as tool:
+    with ExitStack() as stack:
+        storage = stack.enter_context(closing(new_store(path.parent)))
         for index in range(2, 30):
             storage.write(None, [commands(1, index, index, size // 4)])
         storage.record_snapshot(snapshot_at(storage))
         storage.write(None, [commands(1, 30, 30)])
+        newest = storage._last_write.stamp
+        if restarts:
+            path = Path(shutil.copytree(path.parent, tmp_path / "killed"), "log.db")
+            storage = stack.enter_context(closing(SqliteStorage(path, synchronous="OFF")))
+            storage.open()
+        tool = stack.enter_context(closing(sqlite3.connect(path)))
         tool.execute("PRAGMA wal_checkpoint").fetchall()
-        before, newest = path.read_bytes(), storage._last_write.stamp
+        before = path.read_bytes()
         storage.record_snapshot(snapshot_at(storage))
         storage.compact(30, UNLIMITED)
         storage.write(None, [commands(1, 31, 31, 20 * size)])
@@ -369,6 +427,7 @@ def test_wal_is_applied_to_a_torn_file_that_has_lost_its_newest_stamps(tmp_path:
     ("earlier", "sql"),
     [
         ("", "ANALYZE"),
+        ("", "UPDATE meta SET id = id"),
         ("", "CREATE INDEX by_term ON log (term)"),
         ("", "CREATE TABLE notes (note); DROP TABLE notes"),
         ("CREATE TABLE notes (note)", "INSERT INTO notes SELECT checksum FROM log, (VALUES (1), (2), (3))"),
