@@ -347,6 +347,8 @@ class SqliteStorage(DiskStorage):
                 self._write_checkpoint(writer, snapshot.index)
 
     def _write_closing_hint(self, state: StoredState) -> None:
+        if self._skip_beyond is not None:
+            return  # this run has written nothing, and has no numbers of its own
         with contextlib.suppress(sqlite3.Error):
             self._write_checkpoint_alone(self._connected(), state.last_entry.index)
 
@@ -472,13 +474,13 @@ class SqliteStorage(DiskStorage):
         try:
             of_checkpoint, *_ = last_writes(writer)
             if of_checkpoint != self._last_write:
-                self._write_stamp_alone(writer, self._last_write.next)
+                self._write_stamp_alone(writer, self._last_write)  # a copy may have used the next number
             self._write_stamp_alone(writer, self._last_write.skip_beyond(beyond))
         except BaseException as error:
             self._roll_back(writer, error)
 
     def _write_stamp_alone(self, writer: sqlite3.Connection, write: WriteNumber) -> None:
-        """Store the number of a write that changes no content."""
+        """Store this number in the table `checkpoint`, and change no content."""
         self._execute_with_retries(writer, "BEGIN IMMEDIATE")
         # This puts the file's header into the WAL, and so shows whether a VACUUM came before or after the write.
         writer.execute(f"PRAGMA user_version = {self._format}")

@@ -326,8 +326,20 @@ def test_damaged_entry_does_not_make_the_right_wal_seem_wrong(tmp_path: Path) ->
         assert storage.open().last_entry == (2, 4)
 
 
+def test_rule_40_wal_of_a_copy_is_refused_if_the_original_has_made_only_one_more_write(tmp_path: Path) -> None:
+    with closing(new_store(tmp_path / "original")) as storage, closing(sqlite3.connect(storage.path)) as tool:
+        shutil.copytree(tmp_path / "original", tmp_path / "copy")
+        storage.write(Ballot(7, "n2"), [])
+        tool.execute("PRAGMA wal_checkpoint").fetchall()
+        shutil.copy(storage.path, tmp_path)
+    with closing(SqliteStorage(tmp_path / "copy" / "log.db", synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(Ballot(7, "n3"), [])
+        check_refused(tmp_path / "log.db", wal_of(storage), StorageCorrupt)
+
+
 def test_torn_skip_is_no_loss_at_any_later_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The torn write has skipped the most numbers, and stays behind the end of a WAL that has started over."""
+    """The torn write has skipped the most numbers. It outlives a start without a write, and a new start of the WAL."""
     skips = iter([SKIP_UNITS_MAX - 1, 0])
     monkeypatch.setattr(secrets, "randbelow", lambda _: next(skips))
     with closing(new_store(tmp_path / "first")) as storage:
@@ -337,10 +349,13 @@ def test_torn_skip_is_no_loss_at_any_later_start(tmp_path: Path, monkeypatch: py
         torn_at = wal.index(storage._last_write.stamp) - 100
         shutil.copytree(tmp_path / "first", tmp_path / "second")
     (tmp_path / "second" / "log.db-wal").write_bytes(wal[:torn_at] + b"torn" + wal[torn_at + 4 :])
-    with closing(SqliteStorage(tmp_path / "second" / "log.db", synchronous="OFF")) as storage:
+    storage = SqliteStorage(tmp_path / "second" / "log.db", synchronous="OFF")
+    with closing(storage), closing(sqlite3.connect(storage.path)) as tool:
+        storage.open()
+        tool.execute("SELECT * FROM meta").fetchall()  # the WAL now stays when the store closes
+        storage.close()
         assert storage.open().last_entry.index == 2
-        with closing(sqlite3.connect(storage.path)) as tool:
-            tool.execute("PRAGMA wal_checkpoint").fetchall()
+        tool.execute("PRAGMA wal_checkpoint").fetchall()
         storage.write(Ballot(2), [])
         shutil.copytree(tmp_path / "second", tmp_path / "third")
     with closing(SqliteStorage(tmp_path / "third" / "log.db")) as storage:
