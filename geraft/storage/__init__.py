@@ -8,6 +8,7 @@ sqlite.py          SqliteStorage, the default: one file that any SQL tool can re
 sqlite_schema.py   its tables and views, and migrations from earlier formats
 sqlite_file.py     creation and checks of its files, and the locks that protect its WAL
 wal_match.py       whether a WAL belongs to its file
+copy_tags.py       random tags that tell its copies apart
 file.py            FileStorage: append-only files
 segment.py         the format of one of these files
 rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`

@@ -18,7 +18,7 @@ Every row has a checksum, so damaged data is refused and never served. Two kinds
 
 SQLite checks its WAL itself, but treats a damaged frame as a write that a crash has torn, and drops all later frames.
 To distinguish damage from a torn write, each write stores its sequence number, the stamp, in `log` or `checkpoint`
-(write_numbers.py). The stamps also reveal a WAL that does not belong to PATH (wal_match.py).
+(write_numbers.py). Stamps and tags (copy_tags.py) also reveal a WAL that does not belong to PATH (wal_match.py).
 
 If a B-tree page loses its last rows, the log merely looks shorter. The last entry recorded in `checkpoint` reveals that
 loss.
@@ -31,7 +31,7 @@ import os
 import sqlite3
 import struct
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NoReturn
 from urllib.parse import quote
@@ -215,8 +215,8 @@ class SqliteStorage(DiskStorage):
         self._blocked_since: float | None = None
         self._checkpoint_index = 0
         self._last_write = WriteNumber.first()
-        self._skip_beyond: int | None = None
-        """The number of a torn write that stays in the WAL, or 0. None if this run need not skip numbers any more."""
+        self._is_link_due = True
+        """Whether the next write is the first one after a start or a checkpoint."""
         self._format = INITIAL_FORMAT
 
     def peek_node_id(self) -> str:
@@ -240,7 +240,7 @@ class SqliteStorage(DiskStorage):
             create_store(self.path)
         if (version := check_header(self.path)) < INITIAL_FORMAT:
             self._migrate(version)
-        newest_in_wal = self._check()
+        self._check()
         writer = self._connect("rw")
         try:
             writer.execute(f"PRAGMA synchronous = {self._synchronous}")
@@ -257,7 +257,7 @@ class SqliteStorage(DiskStorage):
         except BaseException:
             writer.close()
             raise
-        self._skip_beyond = newest_in_wal if self._last_write.number else None  # a new store has no copies
+        self._is_link_due = True
         self._writer, self._wal_bytes = writer, WAL_BYTES_MAX // 2
         self._room_bytes = self._wal_bytes + AHEAD_BYTES // 8  # assume that space is left for a few writes
         self._backlog_bytes, self._background_move = 0, None
@@ -326,7 +326,11 @@ class SqliteStorage(DiskStorage):
                 self._execute_with_retries(writer, "VACUUM")
                 self._sync_in_full()
                 # VACUUM moves all pages but stores no stamp, so an earlier copy of the WAL would still seem current.
-                self._write_stamp_alone(writer, self._last_write.next)
+                self._execute_with_retries(writer, "BEGIN IMMEDIATE")
+                self._stamp_checkpoint(writer)
+                writer.execute("COMMIT")
+                self._sync_in_full()
+                self._last_write = self._last_write.next
                 self._wal_bytes += used_bytes
                 self._checkpoint(writer, self._open_state().last_entry.index)
         except (sqlite3.Error, OSError) as error:
@@ -347,8 +351,6 @@ class SqliteStorage(DiskStorage):
                 self._write_checkpoint(writer, snapshot.index)
 
     def _write_closing_hint(self, state: StoredState) -> None:
-        if self._skip_beyond is not None:
-            return  # this run has written nothing, and has no numbers of its own
         with contextlib.suppress(sqlite3.Error):
             self._write_checkpoint_alone(self._connected(), state.last_entry.index)
 
@@ -391,8 +393,6 @@ class SqliteStorage(DiskStorage):
     def _write(
         self, state: StoredState, identity: Identity | None, ballot: Ballot | None, batches: Sequence[EntryBatch]
     ) -> None:
-        if self._skip_beyond is not None:
-            self._skip_numbers(self._skip_beyond)
         if identity is None and ballot is None and len(batches) == 1 and self._append_row(state, batches[0]):
             return
         writer = self._connected()
@@ -420,8 +420,8 @@ class SqliteStorage(DiskStorage):
                 self._insert_batch(writer, row)
             if rows:
                 self._insert_outline(writer, state, after, resolved[0].first_index)
-            else:
-                execute(UPDATE_STAMP, (stamp,))
+            if not rows or self._is_link_due:
+                self._stamp_checkpoint(writer)
             if self._wal_bytes >= self._room_bytes:
                 self._make_room()
             execute("COMMIT")
@@ -448,6 +448,7 @@ class SqliteStorage(DiskStorage):
             and batch.kind in ROW_KINDS
             and isinstance(encode_in_pieces(batch), bytes)
             and self._wal_bytes < self._room_bytes
+            and not self._is_link_due
         ):
             return False
         writer, write = self._connected(), self._last_write.next
@@ -464,30 +465,16 @@ class SqliteStorage(DiskStorage):
             self._checkpoint(writer, batch.last_index)
         return True
 
-    def _skip_numbers(self, beyond: int) -> None:
-        """Make the write numbers of this run differ from those of any copy of the store.
+    def _stamp_checkpoint(self, writer: sqlite3.Connection) -> None:
+        """Store the number of the open transaction in the table `checkpoint`.
 
-        The numbers before and after the skip are both in the table `checkpoint`, whose page a torn file can't lose. The
-        skip is a small write of its own, because releases before 0.8.0 report a loss if a kill has cut it short.
+        The first write of a WAL thereby names the tag of its file. It also puts the file's header into the WAL, which
+        shows whether a VACUUM came before or after the write.
         """
-        writer, self._skip_beyond = self._connected(), None
-        try:
-            of_checkpoint, *_ = last_writes(writer)
-            if of_checkpoint != self._last_write:
-                self._write_stamp_alone(writer, self._last_write)  # a copy may have used the next number
-            self._write_stamp_alone(writer, self._last_write.skip_beyond(beyond))
-        except BaseException as error:
-            self._roll_back(writer, error)
-
-    def _write_stamp_alone(self, writer: sqlite3.Connection, write: WriteNumber) -> None:
-        """Store this number in the table `checkpoint`, and change no content."""
-        self._execute_with_retries(writer, "BEGIN IMMEDIATE")
-        # This puts the file's header into the WAL, and so shows whether a VACUUM came before or after the write.
-        writer.execute(f"PRAGMA user_version = {self._format}")
-        writer.execute(UPDATE_STAMP, (write.stamp,))
-        writer.execute("COMMIT")
-        self._sync_in_full()
-        self._last_write = write
+        writer.execute(UPDATE_STAMP, {"stamp": self._last_write.next.stamp})
+        if self._is_link_due:
+            writer.execute(f"PRAGMA user_version = {self._format}")
+            self._is_link_due = False
 
     def _raise_format(self, writer: sqlite3.Connection, due: bool) -> None:
         """Increase the store's format version if `due` is set.
@@ -530,13 +517,11 @@ class SqliteStorage(DiskStorage):
         wal_bytes: the approximate number of bytes by which the WAL grows.
         """
         self._writable_state()
-        if self._skip_beyond is not None:
-            self._skip_numbers(self._skip_beyond)
         writer = self._connected()
         self._truncations += cuts
         try:
             self._execute_with_retries(writer, "BEGIN IMMEDIATE")
-            writer.execute(UPDATE_STAMP, (self._last_write.next.stamp,))
+            self._stamp_checkpoint(writer)
             yield writer
             writer.execute("COMMIT")
             self._sync_in_full()
@@ -595,7 +580,7 @@ class SqliteStorage(DiskStorage):
         writer.executemany(INSERT_CONFIGURATION, [_configuration_row(*pair) for pair in after.configurations])
 
     def _execute_with_retries(
-        self, writer: sqlite3.Connection, statement: str, values: Sequence[object] = ()
+        self, writer: sqlite3.Connection, statement: str, values: Sequence[object] | Mapping[str, object] = ()
     ) -> sqlite3.Cursor:
         """Execute a write statement, and retry it while an external SQL tool holds SQLite's write lock.
 
@@ -640,6 +625,7 @@ class SqliteStorage(DiskStorage):
     def _checkpoint_wal(self, connection: sqlite3.Connection) -> None:
         ((_, frames, moved),) = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         self._backlog_bytes = (frames - moved) * PAGE_BYTES
+        self._is_link_due = True
 
     def _checkpoint_in_background(self) -> None:
         """Checkpoint a large WAL backlog. Runs on a background thread."""
@@ -660,8 +646,8 @@ class SqliteStorage(DiskStorage):
         mode."""
         self._execute_with_retries(
             writer,
-            "UPDATE checkpoint SET last_index = ?, checksum = ?, stamp = ?",
-            (last_index, checksum_of(last_index), self._last_write.next.stamp),
+            UPDATE_STAMP + ", last_index = :last_index, checksum = :checksum",
+            {"stamp": self._last_write.next.stamp, "last_index": last_index, "checksum": checksum_of(last_index)},
         )
         self._checkpoint_index = last_index
 
@@ -872,10 +858,8 @@ class SqliteStorage(DiskStorage):
         finally:
             os.close(descriptor)
 
-    def _check(self, *, tables: bool = True) -> int:
+    def _check(self, *, tables: bool = True) -> None:
         """Raise StorageError if the store is damaged, or if its WAL does not belong to it. Changes nothing.
-
-        Returns the result of _check_wal.
 
         tables: False for a store of an earlier format, whose tables can be checked only after the migration.
         """
@@ -887,17 +871,16 @@ class SqliteStorage(DiskStorage):
             reader = stack.enter_context(contextlib.closing(self._connect("ro")))
             end = self._accepted_wal_end(reader, wal_index)
             if match := WalMatch.of(self.path, reader, end):
-                if match.is_cut_short():
-                    self._check_wal(match.of_file, end)
+                if match.last_write and match.is_cut_short():
+                    self._check_wal(match.last_write, end)
                 try:
                     match.check()
                 except StorageError:
                     if self._accepted_wal_end(reader, wal_index):  # else a SQL tool has emptied the WAL meanwhile
                         raise
-            if not tables:
-                return 0
-            self._inspect(reader)
-            return self._check_wal(self._last_write, end)
+            if tables:
+                self._inspect(reader)
+                self._check_wal((match and match.last_write) or self._last_write, end)
 
     def _accepted_wal_end(self, reader: sqlite3.Connection, closing: contextlib.ExitStack) -> int:
         """Return the offset at which the part of the WAL that SQLite accepts ends; 0 if it accepts nothing.
@@ -930,29 +913,22 @@ class SqliteStorage(DiskStorage):
             if len(header) > 32 and not has_wal_checksum(header[:32]):
                 raise self._corrupt(f"the header of its WAL is damaged, so the newest entries in {wal.name} are lost")
 
-    def _check_wal(self, stored: WriteNumber, end: int) -> int:
+    def _check_wal(self, last: WriteNumber, end: int) -> None:
         """Raise StorageCorrupt if SQLite has dropped synced writes from the WAL.
 
-        Returns the highest write number in the part that SQLite has dropped; 0 if there is none.
+        last: the last write in the part of the WAL that SQLite accepted, or in the tables if that part has none.
+        end: the offset at which that part ends.
 
-        stored: the last write in the tables.
-        end: the offset at which the part of the WAL that SQLite accepted ends.
-
-        The number of the last valid write is read from the accepted part of the WAL, not from the tables. The tables
-        are not reliable here: a checkpoint may already have moved newer pages into the file, and older copies of these
-        pages in the WAL then hide them.
+        The tables alone are not reliable here: a checkpoint may already have moved newer pages into the file, and older
+        copies of these pages in the WAL then hide them.
         """
-        wal, newest = self.path + "-wal", 0
+        wal = self.path + "-wal"
         with contextlib.suppress(FileNotFoundError):
-            last = newest_in(read_chunks(wal, 0, end), stored)
-            last = last or stored.number  # SQLite accepted nothing, or only writes of a SQL tool
-            newest = newest_in(read_chunks(wal, end), stored)
-            if newest > last and not stored._replace(number=last).is_followed_by(newest):
+            if (newest := newest_in(read_chunks(wal, end), last)) > last.number + 1:
                 raise self._corrupt(
-                    f"its WAL is readable only up to write {last} but also contains write {newest}, so the newest"
-                    f" entries or votes in {wal} are lost"
+                    f"its WAL is readable only up to write {last.number} but also contains write {newest}, so the"
+                    f" newest entries or votes in {wal} are lost"
                 )
-        return newest
 
     # Errors ----------------------------------------------------------------------------------------------------------
 

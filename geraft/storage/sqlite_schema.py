@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
+from geraft.storage.copy_tags import FIRST_ID, NEXT_ID
 from geraft.storage.write_numbers import WriteNumber
 
 FORMAT_VERSION: Final = 4
@@ -25,8 +26,8 @@ APPLICATION_ID: Final = 0x67726674
 """PRAGMA application_id of a geraft store: "grft"."""
 SELECT_STAMPS: Final = ("SELECT stamp FROM checkpoint", "SELECT stamp FROM log ORDER BY first_index DESC LIMIT 1")
 """Queries for the two places in which the stamp of the last write can be."""
-UPDATE_STAMP: Final = "UPDATE checkpoint SET stamp = ?"
-"""SQL that stores the sequence number (stamp) of a write that adds no row to `log`."""
+UPDATE_STAMP: Final = f"UPDATE checkpoint SET id = {NEXT_ID}, stamp = :stamp"
+"""SQL that stores the sequence number (stamp) of a write in the table `checkpoint`, with a new tag."""
 
 
 def checksum_of(*values: object) -> int:
@@ -70,7 +71,7 @@ def _tables(stamp: bytes) -> dict[str, Table]:
         ),
         "checkpoint": Table(
             {"id": int, "last_index": int, "stamp": bytes, "checksum": int},
-            {"id": 1, "last_index": 0, "stamp": stamp, "checksum": checksum_of(0)},
+            {"id": FIRST_ID, "last_index": 0, "stamp": stamp, "checksum": checksum_of(0)},
         ),
         "log": Table(
             {
@@ -188,7 +189,7 @@ def migrate(connection: sqlite3.Connection) -> str:
         _finish(connection)
         writes = [write for write in last_writes(connection) if write]
         if writes and None not in last_writes(connection):  # a damaged stamp stays, and is reported afterwards
-            connection.execute(UPDATE_STAMP, (max(writes).next.stamp,))
+            connection.execute(UPDATE_STAMP, {"stamp": max(writes).next.stamp})
     return ""
 
 

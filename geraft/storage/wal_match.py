@@ -1,8 +1,8 @@
 """Whether a WAL belongs to the file of a SqliteStorage (docs/hazards.md, rule 40). SQLite would apply any WAL.
 
-The number of a write (write_numbers.py) identifies that write, also among copies of a log that have run separately. So
-a WAL continues the file if it has the write that follows the file's last one. A SQL tool stores no number, and a crash
-can tear the file, so a trial also reads the whole log.
+A WAL continues the file if it names the file's tag (copy_tags.py), and has the file's last write (write_numbers.py) or
+the one after it. A SQL tool stores neither tags nor numbers, and a crash can tear the file. So if this evidence is
+incomplete, a trial reads the whole log.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from urllib.parse import quote
 from zlib import crc32
 
 from geraft.errors import StorageCorrupt, StorageError, StorageForeign
+from geraft.storage.copy_tags import tags_in_page, tags_of_id
 from geraft.storage.sqlite_file import PAGE_BYTES, connect
 from geraft.storage.sqlite_schema import last_writes
-from geraft.storage.write_numbers import SKIP_UNIT, WriteNumber, newest_in, read_chunks
+from geraft.storage.write_numbers import WriteNumber, newest_in, read_chunks
 
-TRIAL_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Size above which a file is not read if the WAL continues it, so that a large log does not delay a start."""
+FRAME_BYTES: Final = 24 + PAGE_BYTES
 COLUMNS: Final = {
     "meta": "cluster_id, node_id, store_id",
     "ballot": "term, voted_for",
@@ -43,11 +43,15 @@ class WalMatch:
         self._path = path
         self._wal_path = path + "-wal"
         self._reader = reader
-        self.of_file = of_file
+        self._of_file = of_file
         self._end = end
-        transactions = list(self._read_transactions())
-        self._numbers = {number for number, _ in transactions}
-        self._page_count = transactions[-1][1] if transactions else 0
+        self._numbers: set[int] = set()
+        """The highest write number in each transaction. That of a SQL tool has none, or an old one in a reused page."""
+        self._tags: set[int] = set()
+        self._has_header = False
+        self._page_count = 0
+        """The number of pages of the database after the last transaction."""
+        self._read_frames()
         self._newest = max(self._numbers, default=0)
 
     @classmethod
@@ -61,62 +65,86 @@ class WalMatch:
             of_file = WriteNumber(of_both.series, 0)
         return cls(path, reader, of_file, end) if of_file else None
 
+    @property
+    def last_write(self) -> WriteNumber | None:
+        """The last write in the part of the WAL that SQLite accepts; None if only a SQL tool has written to it."""
+        return self._of_file._replace(number=self._newest) if self._newest else None
+
     def is_cut_short(self) -> bool:
         """Return whether the WAL only seems old, because SQLite does not accept its later part."""
-        number = self.of_file.number
-        return 0 < self._newest < number < newest_in(read_chunks(self._wal_path, self._end), self.of_file)
+        number = self._of_file.number
+        return 0 < self._newest < number < newest_in(read_chunks(self._wal_path, self._end), self._of_file)
 
     def check(self) -> None:
         """Raise StorageError unless the WAL continues the file or is already part of it, and does not damage it."""
         with _without_wal(self._path) as alone:
-            is_large = os.path.getsize(self._path) > TRIAL_BYTES_MAX
-            if is_large and self._continues(self.of_file.number) and _passes(lambda: self._has_layout_of(alone)):
+            tag = _current_tag(alone)
+            if self._tags and tag is not None and tag not in self._tags:
+                raise self._refusal(self._of_file.number)
+            is_continued = tag in self._tags and self._continues(self._of_file.number)
+            if is_continued and _passes(lambda: self._has_layout_of(alone) and self._agrees_on_last_write(alone)):
                 return
-            number = newest_in(read_chunks(self._path), self.of_file)  # a torn file's tables may hide its last write
+            number = newest_in(read_chunks(self._path), self._of_file)  # a torn file's tables may hide its last write
             is_whole = _passes(lambda: self._gives_whole_log(alone))
-            if number in self._numbers or self._continues(number):
+            if self._continues(number):
                 # Damage that the file has by itself is reported when it is read, as it is without a WAL.
-                fits = is_whole or not _passes(lambda: _is_whole(alone))
+                fits = is_whole and _passes(lambda: self._agrees_on_last_write(alone))
+                fits = fits or not _passes(lambda: _is_whole(alone))
             elif number < self._newest:
                 # A checkpoint that was interrupted may have overwritten the last writes of the file.
-                is_same_run = self._first_after(number) - number < SKIP_UNIT
-                fits = is_whole and is_same_run and not _passes(lambda: _is_whole(alone))
+                fits = is_whole and not _passes(lambda: _is_whole(alone))
             else:
                 fits = is_whole and _passes(lambda: self._is_of_sql_tool(alone))
         if not fits:
             raise self._refusal(number)
 
-    def _read_transactions(self) -> Iterator[tuple[int, int]]:
-        """Yield the highest write number in each transaction, and the number of pages of the database after it.
-
-        The transaction of a SQL tool has no write number, or an old one from a page that was used before.
-
-        Source: https://www.sqlite.org/fileformat2.html, section 4.1.
-        """
+    def _read_frames(self) -> None:
+        """Collect what the WAL shows. Source: https://www.sqlite.org/fileformat2.html, section 4.1."""
         with open(self._wal_path, "rb") as wal:
             number = 0
-            for offset in range(32, self._end, 24 + PAGE_BYTES):
-                frame = os.pread(wal.fileno(), 24 + PAGE_BYTES, offset)
-                number = max(number, self.of_file.newest_in(frame))
+            for offset in range(32, self._end, FRAME_BYTES):
+                frame = os.pread(wal.fileno(), FRAME_BYTES, offset)
+                number = max(number, self._of_file.newest_in(frame))
+                self._tags.update(tags_in_page(frame[24:]))
+                self._has_header |= int.from_bytes(frame[:4], "big") == 1
                 if page_count := int.from_bytes(frame[4:8], "big"):  # only the last frame of a transaction has it
-                    yield number, page_count
-                    number = 0
+                    self._numbers.add(number)
+                    self._page_count, number = page_count, 0
 
     def _continues(self, number: int) -> bool:
-        """Return whether the WAL has the write that follows this one."""
-        return self.of_file._replace(number=number).is_followed_by(self._first_after(number))
+        """Return whether the WAL has this write or the next one."""
+        return number in self._numbers or number + 1 in self._numbers
 
-    def _first_after(self, number: int) -> int:
-        """Return the lowest number in the WAL that is above this one; 0 if there is none."""
-        return min((one for one in self._numbers if one > number), default=0)
+    def _agrees_on_last_write(self, alone: sqlite3.Connection) -> bool:
+        """Return False if the WAL has the number of the file's last write for another write.
+
+        Tags may not show this after the checkpoint of a SQL tool, because an append stores none.
+        """
+        stamp = self._of_file.stamp
+        if not self._of_file.number or self._of_file.number not in self._numbers:
+            return True
+        if alone.execute("SELECT stamp FROM checkpoint").fetchone() == (stamp,):
+            return bool(self._tags)
+        (checksum,) = alone.execute("SELECT checksum FROM log ORDER BY first_index DESC LIMIT 1").fetchone() or (None,)
+        if not isinstance(checksum, int):
+            return False
+        # A row has the stamp directly behind the checksum, which takes no bytes for leading zeros, or if it is 1.
+        columns = checksum.to_bytes(8, "big", signed=True).lstrip(b"\0\1") + stamp
+        with open(self._wal_path, "rb") as wal:
+            return any(columns in os.pread(wal.fileno(), FRAME_BYTES, at) for at in range(32, self._end, FRAME_BYTES))
 
     def _has_final_size(self) -> bool:
         """Return whether both files together have the size that the WAL's last transaction has left behind."""
         return bool(self._reader.execute("PRAGMA page_count").fetchone() == (self._page_count,))
 
     def _has_layout_of(self, alone: sqlite3.Connection) -> bool:
-        """Return False if a VACUUM or another change of the schema may have moved pages."""
-        return self._has_final_size() and _schema_version(self._reader) == _schema_version(alone)
+        """Return False if a VACUUM, a SQL tool or a later checkpoint may have used pages that the WAL does not show."""
+        return (
+            self._has_header
+            and _schema_version(self._reader) == _schema_version(alone)
+            and not _has_foreign_tables(alone)
+            and os.path.getsize(self._path) <= self._page_count * PAGE_BYTES
+        )
 
     def _gives_whole_log(self, alone: sqlite3.Connection) -> bool:
         """Return whether both files together are whole, and undo no change of the file's schema."""
@@ -126,8 +154,7 @@ class WalMatch:
     def _is_of_sql_tool(self, alone: sqlite3.Connection) -> bool:
         """Return whether the WAL has no stamp or extends the schema, and leaves the store's content as it is."""
         reader = self._reader
-        names = {name for (name,) in reader.execute("SELECT name FROM sqlite_master WHERE rootpage")}
-        if self._newest and names <= COLUMNS.keys() and _schema_version(reader) <= _schema_version(alone):
+        if self._newest and not _has_foreign_tables(reader) and _schema_version(reader) <= _schema_version(alone):
             return False
         for select in (f"SELECT {columns} FROM {table} ORDER BY rowid" for table, columns in COLUMNS.items()):
             with contextlib.closing(reader.execute(select)) as rows:
@@ -157,6 +184,15 @@ def _last_write(reader: sqlite3.Connection) -> WriteNumber | None:
     return max(filter(None, writes), default=None)
 
 
+def _current_tag(reader: sqlite3.Connection) -> int | None:
+    """Return the tag in the table `checkpoint`; None if its row is torn or damaged."""
+    with contextlib.suppress(sqlite3.Error, UnicodeError):
+        for row_id, stamp in reader.execute("SELECT id, stamp FROM checkpoint").fetchall():
+            if WriteNumber.of(stamp) and (tags := tags_of_id(row_id)):
+                return tags[-1]
+    return None
+
+
 @contextlib.contextmanager
 def _without_wal(path: str) -> Iterator[sqlite3.Connection]:
     with contextlib.closing(connect(f"file:{quote(os.fsencode(path))}?immutable=1", uri=True)) as alone:
@@ -176,6 +212,11 @@ def _is_whole(reader: sqlite3.Connection) -> bool:
                 return False
             next_index = last_index + 1
     return True
+
+
+def _has_foreign_tables(reader: sqlite3.Connection) -> bool:
+    """Return whether a SQL tool has added a table or an index."""
+    return not {name for (name,) in reader.execute("SELECT name FROM sqlite_master WHERE rootpage")} <= COLUMNS.keys()
 
 
 def _schema_version(reader: sqlite3.Connection) -> int:

@@ -3,14 +3,11 @@
 SQLite and RocksDB treat damaged bytes in their WAL as a write that a crash has torn, and silently drop all that
 follows. But geraft syncs each write before the next one begins, so a crash can tear only the last write. Let N be the
 number of the last readable write. If the WAL also contains write N + 2 or a later one, a synced write was lost.
-
-A SqliteStorage skips a random amount of numbers after each start. So two copies of a log never use the same numbers.
 """
 
 from __future__ import annotations
 
 import os
-import secrets
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple, Self
 from zlib import crc32
@@ -18,10 +15,6 @@ from zlib import crc32
 SERIES_BYTES: Final = 8
 STAMP_BYTES: Final = SERIES_BYTES + 8 + 4
 CHUNK_BYTES: Final = 1024 * 1024
-SKIP_UNIT: Final = 2**22
-SKIP_UNITS_MAX: Final = 2**18
-SKIP_NUMBER_MAX: Final = 2**63
-"""Number above which nothing is skipped, so that eight bytes always suffice. It takes about 16 million starts."""
 
 
 class WriteNumber(NamedTuple):
@@ -48,23 +41,6 @@ class WriteNumber(NamedTuple):
     def next(self) -> WriteNumber:
         return WriteNumber(self.series, self.number + 1)
 
-    def skip_beyond(self, number: int) -> WriteNumber:
-        """Return a random write number, above `number`, that counts as the write after this one."""
-        if self.number > SKIP_NUMBER_MAX:
-            return self.next
-        units = max(number - self.number, 0) // SKIP_UNIT + 1 + secrets.randbelow(SKIP_UNITS_MAX)
-        return WriteNumber(self.series, self.number + 1 + units * SKIP_UNIT + self._skip_remainder)
-
-    def is_followed_by(self, number: int) -> bool:
-        """Return whether no write lies between this write and the one with that number."""
-        skipped = number - self.number - 1
-        return skipped == 0 or (skipped >= SKIP_UNIT and skipped % SKIP_UNIT == self._skip_remainder)
-
-    @property
-    def _skip_remainder(self) -> int:
-        """A part of this write's checksum, which ties the next write to it across the skipped numbers."""
-        return _number(self.stamp[-4:]) % SKIP_UNIT
-
     @property
     def stamp(self) -> bytes:
         """This write number, encoded with a checksum. The write stores these bytes in the WAL."""
@@ -88,16 +64,12 @@ def newest_in(chunks: Iterable[bytes], last: WriteNumber) -> int:
 
     last: any write number of the store. Only numbers of the same series count.
     """
-    return max(map(last.newest_in, _overlapping(chunks)), default=0)
-
-
-def _overlapping(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield each chunk behind the end of the previous one, in which a stamp may have begun."""
-    kept = b""
+    newest, kept = 0, b""
     for chunk in chunks:
         content = kept + chunk
-        yield content
-        kept = content[1 - STAMP_BYTES :]
+        newest = max(newest, last.newest_in(content))
+        kept = content[1 - STAMP_BYTES :]  # a stamp may continue in the next chunk
+    return newest
 
 
 def read_chunks(path: str, start: int = 0, end: int | None = None) -> Iterator[bytes]:

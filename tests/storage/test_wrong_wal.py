@@ -24,7 +24,7 @@ from geraft.errors import StorageCorrupt, StorageForeign
 from geraft.storage import Identity, SqliteStorage, wal_match
 from geraft.storage import sqlite as sqlite_store
 from geraft.storage.sqlite_schema import migrate
-from geraft.storage.write_numbers import SKIP_UNIT, SKIP_UNITS_MAX
+from geraft.storage.write_numbers import newest_in
 from geraft.testing.storage_suite import membership
 
 pytestmark = pytest.mark.slow
@@ -92,13 +92,7 @@ def small_wal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite_store, "REWRITTEN_BYTES_MAX", 100_000)
 
 
-@pytest.fixture(params=["small log", "large log"])
-def any_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    if request.param == "large log":
-        monkeypatch.setattr(wal_match, "TRIAL_BYTES_MAX", 0)
-
-
-@pytest.mark.usefixtures("small_wal", "any_size")
+@pytest.mark.usefixtures("small_wal")
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_rule_40_each_earlier_or_foreign_wal_is_refused(tmp_path: Path, seed: int) -> None:
     path = tmp_path / "ours" / "log.db"
@@ -128,7 +122,7 @@ def states_around_checkpoints(directory: Path, *, by_tool: bool = False) -> list
     return states[1:]
 
 
-@pytest.mark.usefixtures("small_wal", "any_size")
+@pytest.mark.usefixtures("small_wal")
 def test_rule_40_wal_that_is_too_new_is_refused(tmp_path: Path) -> None:
     states = states_around_checkpoints(tmp_path / "running")
     assert len(states) > 4
@@ -137,7 +131,7 @@ def test_rule_40_wal_that_is_too_new_is_refused(tmp_path: Path) -> None:
         check_refused(tmp_path / "log.db", wal, StorageCorrupt)
 
 
-@pytest.mark.usefixtures("small_wal", "any_size")
+@pytest.mark.usefixtures("small_wal")
 def test_rule_40_wal_that_is_too_new_brings_back_no_old_vote(tmp_path: Path) -> None:
     """A log that is compacted uses its pages again. So SQLite may find no fault in two files of different moments."""
     chance, states, refused = random.Random(3), [], 0
@@ -165,7 +159,7 @@ def test_rule_40_wal_that_is_too_new_brings_back_no_old_vote(tmp_path: Path) -> 
     assert refused > 100
 
 
-@pytest.mark.usefixtures("small_wal", "any_size")
+@pytest.mark.usefixtures("small_wal")
 @pytest.mark.parametrize("by_tool", [False, True])
 def test_wal_is_applied_to_any_part_of_its_checkpoint(tmp_path: Path, by_tool: bool) -> None:
     """After a power failure, the file may have any of the pages that the checkpoint has written."""
@@ -207,7 +201,6 @@ def test_rule_40_wal_from_before_a_sql_tool_has_moved_the_pages_is_refused(tmp_p
     check_refused(tmp_path / "killed" / "log.db", wal, StorageCorrupt)
 
 
-@pytest.mark.usefixtures("any_size")
 @pytest.mark.parametrize("sql", ["VACUUM", "CREATE INDEX by_term ON log (term)"])
 def test_rule_40_wal_is_refused_if_a_sql_tool_has_written_to_the_file_while_it_was_away(
     tmp_path: Path, sql: str
@@ -245,13 +238,10 @@ def continue_copy(original: Path, directory: Path, size_bytes: int) -> list[tupl
     return states
 
 
-@pytest.mark.usefixtures("small_wal", "any_size")
+@pytest.mark.usefixtures("small_wal")
 @pytest.mark.parametrize("size_bytes", [10, 3000])
-def test_rule_40_wal_of_a_copy_that_has_run_separately_is_refused(
-    tmp_path: Path, size_bytes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rule_40_wal_of_a_copy_that_has_run_separately_is_refused(tmp_path: Path, size_bytes: int) -> None:
     """Both copies make the same number of writes to the same pages, and differ only in the content of the entries."""
-    monkeypatch.setattr(secrets, "randbelow", random.Random(1).randrange)  # a seed decides how much each start skips
     new_store(tmp_path / "original").close()
     one, other = (continue_copy(tmp_path / "original", tmp_path / name, size_bytes) for name in ("one", "other"))
     for ours, theirs in (one, other), (other, one):
@@ -280,13 +270,9 @@ def without_page(file: bytes, content: bytes) -> bytes:
     return file[:start] + bytes(size) + file[start + size :]
 
 
-def test_rule_40_wal_of_another_copy_is_refused_beside_a_torn_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The WAL has the higher numbers, and replaces the only page that is missing."""
+def test_rule_40_wal_of_another_copy_is_refused_beside_a_torn_file(tmp_path: Path) -> None:
+    """The WAL replaces the only page that is missing."""
     new_store(tmp_path / "original").close()
-    skips = iter([0, 1000])
-    monkeypatch.setattr(secrets, "randbelow", lambda _: next(skips))
     for name in "one", "other":
         shutil.copytree(tmp_path / "original", tmp_path / name)
         with closing(SqliteStorage(tmp_path / name / "log.db", synchronous="OFF")) as storage:
@@ -338,42 +324,109 @@ def test_rule_40_wal_of_a_copy_is_refused_if_the_original_has_made_only_one_more
         check_refused(tmp_path / "log.db", wal_of(storage), StorageCorrupt)
 
 
-def test_torn_skip_is_no_loss_at_any_later_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The torn write has skipped the most numbers. It outlives a start without a write, and a new start of the WAL."""
-    skips = iter([SKIP_UNITS_MAX - 1, 0])
-    monkeypatch.setattr(secrets, "randbelow", lambda _: next(skips))
-    with closing(new_store(tmp_path / "first")) as storage:
-        storage.write(None, [commands(1, 2, 2, 30_000)])
-        storage._skip_numbers(0)
-        wal = wal_of(storage)
-        torn_at = wal.index(storage._last_write.stamp) - 100
-        shutil.copytree(tmp_path / "first", tmp_path / "second")
-    (tmp_path / "second" / "log.db-wal").write_bytes(wal[:torn_at] + b"torn" + wal[torn_at + 4 :])
-    storage = SqliteStorage(tmp_path / "second" / "log.db", synchronous="OFF")
-    with closing(storage), closing(sqlite3.connect(storage.path)) as tool:
-        storage.open()
-        tool.execute("SELECT * FROM meta").fetchall()  # the WAL now stays when the store closes
-        storage.close()
-        assert storage.open().last_entry.index == 2
+@pytest.mark.parametrize("original_votes", [False, True])
+def test_rule_40_wal_of_a_copy_is_refused_after_checkpoints_by_a_sql_tool(tmp_path: Path, original_votes: bool) -> None:
+    """The last writes have the same number. One of the two files then lacks the tag that would tell them apart."""
+    with closing(new_store(tmp_path / "original")) as storage, closing(sqlite3.connect(storage.path)) as tool:
+        shutil.copytree(tmp_path / "original", tmp_path / "copy")
+        storage.write(None, [commands(1, 2, 2)])
+        storage.write(*((Ballot(7), []) if original_votes else (None, [commands(1, 3, 3, 10)])))
         tool.execute("PRAGMA wal_checkpoint").fetchall()
+        shutil.copy(storage.path, tmp_path)
+    with closing(SqliteStorage(tmp_path / "copy" / "log.db", synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(None, [commands(1, 2, 2)])
+        if original_votes:
+            with closing(sqlite3.connect(storage.path)) as tool:
+                tool.execute("PRAGMA wal_checkpoint").fetchall()
+        storage.write(None, [commands(1, 3, 3, 20)])
+        check_refused(tmp_path / "log.db", wal_of(storage), StorageCorrupt)
+
+
+def test_rule_40_wal_without_tags_is_refused_if_it_would_damage_the_file(tmp_path: Path) -> None:
+    """The WAL begins with the next write number, and agrees with the size and the schema of the file."""
+    new_store(tmp_path / "original").close()
+    for name, size_bytes in ("one", 10), ("other", 20_000):
+        path = Path(shutil.copytree(tmp_path / "original", tmp_path / name), "log.db")
+        with closing(SqliteStorage(path, synchronous="OFF")) as storage, closing(sqlite3.connect(path)) as tool:
+            storage.open()
+            storage.write(None, [commands(1, 2, 2, size_bytes)])
+            tool.execute("PRAGMA wal_checkpoint").fetchall()
+            shutil.copy(path, tmp_path / f"{name}.db")
+            storage.write(None, [commands(1, 3, 3, 20_000)])
+            wal = wal_of(storage)
+    check_refused((tmp_path / "one.db").rename(tmp_path / "log.db"), wal, StorageCorrupt)
+
+
+def test_rule_40_wal_is_refused_if_a_sql_tool_has_filled_its_own_table_while_the_wal_was_away(tmp_path: Path) -> None:
+    """The tool has changed no schema, but has taken free pages that the WAL uses too."""
+    with closing(new_store(tmp_path / "running")) as storage, closing(sqlite3.connect(storage.path)) as tool:
+        storage.write(None, [commands(1, 2, 2, 100_000)])
+        storage.record_snapshot(snapshot_at(storage))
+        storage.compact(2, UNLIMITED)
+        tool.execute("CREATE TABLE notes (note)")
+    with closing(SqliteStorage(storage.path, synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(None, [commands(1, 3, 3, 10_000)])
+        wal = wal_of(storage)
+        shutil.copy(storage.path, tmp_path)
+    with closing(sqlite3.connect(tmp_path / "log.db")) as tool:
+        tool.executescript("INSERT INTO notes VALUES (zeroblob(20000))")
+    check_refused(tmp_path / "log.db", wal, StorageCorrupt)
+
+
+def test_each_write_has_the_next_number_also_after_a_start(tmp_path: Path) -> None:
+    """After a downgrade, an earlier release would take a torn write with any other number for lost data."""
+    with closing(new_store(tmp_path)) as storage:
         storage.write(Ballot(2), [])
-        shutil.copytree(tmp_path / "second", tmp_path / "third")
-    with closing(SqliteStorage(tmp_path / "third" / "log.db")) as storage:
+    with closing(storage):
+        storage.open()
+        last = storage._last_write
+        storage.write(None, [commands(1, 2, 2)])
+        assert newest_in([wal_of(storage)], last) == last.number + 1
+        assert wal_of(storage).count(last.next.stamp) == 2, "the write stamps its row and the table `checkpoint`"
+
+
+@pytest.mark.usefixtures("small_wal")
+def test_start_after_a_kill_does_not_read_the_whole_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kills come at each place of a WAL: after its first write, and also right after its checkpoint."""
+    monkeypatch.setattr(wal_match, "_is_whole", lambda _: pytest.fail("the start has read the whole log"))
+    new_store(tmp_path / "original").close()
+    states = continue_copy(tmp_path / "original", tmp_path / "running", 500)
+    assert len({file for file, _ in states}) > 4
+    for last_index, (file, wal) in enumerate(states, start=2):
+        (tmp_path / "log.db").write_bytes(file)
+        (tmp_path / "log.db-wal").write_bytes(wal)
+        with closing(SqliteStorage(tmp_path / "log.db", synchronous="OFF")) as storage:
+            assert storage.open().last_entry.index == last_index
+
+
+def test_wal_is_applied_if_its_first_write_changes_the_table_checkpoint_twice(tmp_path: Path) -> None:
+    with closing(new_store(tmp_path / "running")) as storage:
+        storage.write(None, [commands(1, 2, 5)])
+    with closing(storage):
+        storage.open()
+        storage.write(Ballot(2), [commands(2, 3, 3)])
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    with closing(SqliteStorage(tmp_path / "killed" / "log.db")) as storage:
+        assert storage.open().last_entry == (2, 3)
+
+
+@pytest.mark.parametrize("change", [1, -1, 2**20, -(2**40)])
+def test_damaged_tag_does_not_make_the_right_wal_seem_wrong(tmp_path: Path, change: int) -> None:
+    new_store(tmp_path / "running").close()
+    with closing(SqliteStorage(tmp_path / "running" / "log.db", synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(Ballot(2), [])
+        wal = wal_of(storage)
+        shutil.copy(storage.path, tmp_path)
+    with closing(sqlite3.connect(tmp_path / "log.db")) as tool:
+        tool.executescript(f"UPDATE checkpoint SET id = id + {change}")
+    (tmp_path / "log.db-wal").write_bytes(wal)
+    with closing(SqliteStorage(tmp_path / "log.db")) as storage:
         assert storage.open().ballot == Ballot(2)
 
 
-def test_first_write_of_a_start_has_the_number_after_one_that_is_already_stored(tmp_path: Path) -> None:
-    """Releases before 0.8.0 accept a write that a kill has cut short only if it has the next number."""
-    new_store(tmp_path).close()
-    with closing(SqliteStorage(tmp_path / "log.db", synchronous="OFF")) as storage:
-        storage.open()
-        storage.write(None, [commands(1, 2, 2, 30_000)])
-        last, wal = storage._last_write, wal_of(storage)
-    assert last.number > SKIP_UNIT
-    assert last._replace(number=last.number - 1).stamp in wal[: wal.index(last.stamp)]
-
-
-@pytest.mark.usefixtures("any_size")
 def test_rule_40_wal_from_after_a_vacuum_is_refused_beside_the_file_from_before(tmp_path: Path) -> None:
     """The VACUUM has moved the pages, and has kept their number."""
     with closing(new_store(tmp_path / "running")) as storage:
