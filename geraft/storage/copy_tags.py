@@ -18,7 +18,7 @@ FIRST_ID: Final = 1
 """The id in a new store, which counts as the tag 0."""
 NEXT_ID: Final = (
     "CASE stamp WHEN :stamp THEN id ELSE"
-    f" (id / {CHECK_FACTOR} % {TAG_COUNT} * {TAG_COUNT} + abs(random() % {TAG_COUNT})) * {CHECK_FACTOR} END"
+    f" ((id / {CHECK_FACTOR} & {TAG_COUNT - 1}) * {TAG_COUNT} + (random() & {TAG_COUNT - 1})) * {CHECK_FACTOR} END"
 )
 """SQL for the id after the write with the parameter :stamp. A write that updates the row twice stores only one tag."""
 

@@ -44,7 +44,7 @@ from geraft.common.platform import sync_file
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind, Pieces
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
-from geraft.errors import ConfigError, StorageError
+from geraft.errors import ConfigError, StorageCorrupt, StorageError
 from geraft.files import (
     disk_space,
     lengthen,
@@ -878,9 +878,15 @@ class SqliteStorage(DiskStorage):
                 except StorageError:
                     if self._accepted_wal_end(reader, wal_index):  # else a SQL tool has emptied the WAL meanwhile
                         raise
-            if tables:
+            if not tables:
+                return
+            try:
                 self._inspect(reader)
-                self._check_wal((match and match.last_write) or self._last_write, end)
+            except (StorageCorrupt, sqlite3.DatabaseError, UnicodeError):
+                if match:
+                    match.check_by_trial()  # names the WAL if the file is whole without it
+                raise
+            self._check_wal((match and match.last_write) or self._last_write, end)
 
     def _accepted_wal_end(self, reader: sqlite3.Connection, closing: contextlib.ExitStack) -> int:
         """Return the offset at which the part of the WAL that SQLite accepts ends; 0 if it accepts nothing.

@@ -81,9 +81,15 @@ class WalMatch:
             tag = _current_tag(alone)
             if self._tags and tag is not None and tag not in self._tags:
                 raise self._refusal(self._of_file.number)
-            is_continued = tag in self._tags and self._continues(self._of_file.number)
+            # The tag 0 proves nothing, because all copies that only earlier releases have written share it.
+            is_continued = tag != 0 and tag in self._tags and self._continues(self._of_file.number)
             if is_continued and _passes(lambda: self._has_layout_of(alone) and self._agrees_on_last_write(alone)):
                 return
+        self.check_by_trial()
+
+    def check_by_trial(self) -> None:
+        """Read the whole log, and raise StorageError if the WAL leaves a gap in it or damages it."""
+        with _without_wal(self._path) as alone:
             number = newest_in(read_chunks(self._path), self._of_file)  # a torn file's tables may hide its last write
             is_whole = _passes(lambda: self._gives_whole_log(alone))
             if self._continues(number):

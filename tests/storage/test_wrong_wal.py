@@ -343,6 +343,40 @@ def test_rule_40_wal_of_a_copy_is_refused_after_checkpoints_by_a_sql_tool(tmp_pa
         check_refused(tmp_path / "log.db", wal_of(storage), StorageCorrupt)
 
 
+def test_rule_40_first_wal_after_an_upgrade_is_refused_if_it_would_damage_another_copy(tmp_path: Path) -> None:
+    """Both copies have made the same number of writes, and have the first id, as under an earlier release."""
+    new_store(tmp_path / "original").close()
+    for name, size_bytes in ("one", 10), ("other", 20_000):
+        path = Path(shutil.copytree(tmp_path / "original", tmp_path / name), "log.db")
+        with closing(SqliteStorage(path, synchronous="OFF")) as storage:
+            storage.open()
+            storage.write(None, [commands(1, 2, 2, size_bytes)])
+        with closing(sqlite3.connect(path)) as tool:
+            tool.executescript("UPDATE checkpoint SET id = 1")
+    with closing(storage):
+        storage.open()
+        storage.write(None, [commands(1, 3, 3, 20_000)])
+        check_refused(tmp_path / "one" / "log.db", wal_of(storage), StorageCorrupt)
+
+
+def test_rule_40_wal_is_named_if_a_vacuum_has_moved_the_pages_and_the_schema_version_is_equal(tmp_path: Path) -> None:
+    """SQLite's backup function resets that version."""
+    with closing(new_store(tmp_path / "running")) as storage:
+        for index in range(2, 100):
+            storage.write(None, [commands(1, index, index, 1000)])
+        storage.record_snapshot(snapshot_at(storage))
+        storage.compact(50, UNLIMITED)
+    with closing(storage):
+        storage.open()
+        storage.write(None, [commands(1, 100, 100, 3000)])
+        wal = wal_of(storage)
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    with closing(sqlite3.connect(tmp_path / "killed" / "log.db")) as tool:
+        (version,) = tool.execute("PRAGMA schema_version").fetchone()
+        tool.executescript(f"VACUUM; PRAGMA schema_version = {version}")
+    check_refused(tmp_path / "killed" / "log.db", wal, StorageCorrupt)
+
+
 def test_rule_40_wal_without_tags_is_refused_if_it_would_damage_the_file(tmp_path: Path) -> None:
     """The WAL begins with the next write number, and agrees with the size and the schema of the file."""
     new_store(tmp_path / "original").close()
@@ -424,6 +458,20 @@ def test_damaged_tag_does_not_make_the_right_wal_seem_wrong(tmp_path: Path, chan
         tool.executescript(f"UPDATE checkpoint SET id = id + {change}")
     (tmp_path / "log.db-wal").write_bytes(wal)
     with closing(SqliteStorage(tmp_path / "log.db")) as storage:
+        assert storage.open().ballot == Ballot(2)
+
+
+def test_write_repairs_an_id_that_damage_has_made_negative(tmp_path: Path) -> None:
+    new_store(tmp_path / "running").close()
+    with closing(sqlite3.connect(tmp_path / "running" / "log.db")) as tool:
+        tool.executescript("UPDATE checkpoint SET id = -1000000")
+    with closing(SqliteStorage(tmp_path / "running" / "log.db", synchronous="OFF")) as storage:
+        storage.open()
+        storage.write(Ballot(2), [])
+        with closing(sqlite3.connect(storage.path)) as tool:
+            tool.execute("PRAGMA wal_checkpoint").fetchall()
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    with closing(SqliteStorage(tmp_path / "killed" / "log.db")) as storage:
         assert storage.open().ballot == Ballot(2)
 
 
