@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, get_args
+from typing import Any, NoReturn, get_args
 from urllib.parse import unquote
 from weakref import WeakKeyDictionary
 
@@ -20,7 +20,7 @@ from sqlalchemy import util
 from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
 from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 from sqlalchemy.engine.url import URL, make_url
-from sqlalchemy.exc import ArgumentError
+from sqlalchemy.exc import ArgumentError, InvalidRequestError
 from sqlalchemy.pool import Pool, QueuePool
 
 import geraft.db
@@ -164,6 +164,14 @@ class Dialect(SQLiteDialect_pysqlite):
 
     if _VERSION < (2,):  # SQLAlchemy 1.4 calls the method by this name, about which later versions warn
         dbapi: Any = import_dbapi
+
+    @classmethod
+    def get_async_dialect_cls(cls, url: URL) -> NoReturn:
+        """Refuse create_async_engine(), with the class of error that SQLAlchemy raises for any blocking driver."""
+        raise InvalidRequestError(
+            f"geraft's calls block, so {url.drivername}:// has no async engine. Use create_engine() and an ordinary"
+            " Session, and run each unit of work in a thread, as in `await asyncio.to_thread(function)`"
+        )
 
     @classmethod
     def get_pool_class(cls, url: URL) -> type[Pool]:

@@ -21,7 +21,8 @@ from alembic.config import Config
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy.engine import Connection, Engine
-from sqlalchemy.exc import ArgumentError, IntegrityError, OperationalError
+from sqlalchemy.exc import ArgumentError, IntegrityError, InvalidRequestError, OperationalError
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session, declarative_base
 
 import geraft
@@ -115,6 +116,13 @@ def test_reading_transaction_keeps_its_version_and_takes_no_lease(engine: Engine
         assert reader.scalar(sa.select(sa.func.sum(Account.cents))) == 200
         reader.commit()
         assert reader.scalar(sa.select(sa.func.sum(Account.cents))) == 0
+
+
+@pytest.mark.skipif(sa.__version__.startswith("1."), reason="SQLAlchemy 1.4 does not tell a dialect of an async engine")
+@pytest.mark.parametrize("scheme", ["geraft", "sqlite+geraft"])
+def test_async_engine_is_refused_with_advice(scheme: str) -> None:
+    with pytest.raises(InvalidRequestError, match=r"has no async engine\. Use create_engine.*asyncio\.to_thread"):
+        create_async_engine(f"{scheme}:///srv/n1")
 
 
 def test_rollback_undoes_ddl_and_released_savepoints(engine: Engine) -> None:
