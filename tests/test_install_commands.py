@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sysconfig
 import venv
@@ -43,7 +44,7 @@ COMMANDS = documented_commands()
 
 def named_packages(command: str) -> list[str]:
     """Return the packages that the command gets from a package index, with their version requirements."""
-    words = shlex.split(command)[2:]
+    words = shlex.split(re.sub(r"\$\(pip freeze .*\)", "", command))[2:]  # that names only installed packages
     return [word for word in words if not re.match(r"-|\.|/|\$|plugins/|dist/", word) and " @ git+URL" not in word]
 
 
@@ -144,6 +145,47 @@ def test_the_command_installs_geraft_without_an_index(
     """The command itself must install required packages of this repository."""
     here = command.replace("git+URL", f"git+file://{clone}").replace("/opt/geraft/bin/", "")
     run([here], clone, tmp_path / "environment", dependencies)
+
+
+def planned_packages(command: str, clone: Path, dependencies: Path, directory: Path, django: str) -> str:
+    """Return pip's output for a trial of the command, in a site that has this version of Django.
+
+    The packages of the site, and a newer Django that pip could install, consist only of their metadata.
+    """
+
+    def describe(place: Path, version: str) -> None:
+        (info := place / f"django-{version}.dist-info").mkdir(parents=True)
+        (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: Django\nVersion: {version}\n")
+        (info / "WHEEL").write_text("Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+
+    describe(site := directory / "site", django)
+    for path in dependencies.iterdir():
+        if not path.name.lower().startswith("django"):
+            (site / path.name).symlink_to(path)
+    describe(directory / "wheel", "6.0")
+    archive = Path(shutil.make_archive(str(directory / "django-6.0-py3-none-any"), "zip", directory / "wheel"))
+    archive.rename(archive.with_suffix(".whl"))
+    here = command.replace("git+URL", f"git+file://{clone}")
+    trial = f"{here} --dry-run --find-links {directory} >{directory}/output 2>&1"
+    run([f"{trial} || true", "exit"], clone, directory / "environment", site)
+    return (directory / "output").read_text()
+
+
+@pytest.mark.extended  # builds packages
+@pytest.mark.parametrize(
+    ("mark", "django", "is_refused"),
+    [("geraft-django[db] @", "5.2", False), ("geraft-django[db] @", "4.2", True), ("geraft-django @", "4.2", False)],
+)
+def test_the_command_for_a_site_keeps_its_django_and_brings_the_backup(
+    clone: Path, dependencies: Path, tmp_path: Path, mark: str, django: str, is_refused: bool
+) -> None:
+    (command,) = [one for one in COMMANDS if mark in one]
+    output = planned_packages(command, clone, dependencies, tmp_path, django)
+    if is_refused:
+        assert "ResolutionImpossible" in output and "django>=5.2" in output
+    else:
+        assert re.search(r"^Would install geraft-\S+ geraft-django-\S+$", output, re.MULTILINE), output
+        assert "Requirement already satisfied: fsspec" in output
 
 
 @pytest.mark.extended  # builds packages
