@@ -10,6 +10,8 @@ from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
+from django.contrib.sessions.backends.base import UpdateError
+from django.contrib.sessions.exceptions import SessionInterrupted
 from django.core.handlers import exception as exception_handling
 from django.core.signals import got_request_exception
 from django.db import OperationalError
@@ -160,8 +162,11 @@ def _render(name: str) -> str | None:
 
 
 def _unwrapped(error: BaseException) -> BaseException:
-    """Return the geraft error that Django has wrapped in one of its database errors; any other error unchanged."""
+    """Return the geraft error that Django has wrapped in one of its own errors; any other error unchanged."""
     cause: BaseException | None = error
+    # Django takes any failure to update a session in the database for a logout, and would answer with the status 400.
+    while isinstance(cause, SessionInterrupted | UpdateError):
+        cause = cause.__context__
     while isinstance(cause, OperationalError | sqlite3.OperationalError) and not isinstance(cause, GeraftError):
         cause = cause.__cause__
     return cause if isinstance(cause, GeraftError) else error

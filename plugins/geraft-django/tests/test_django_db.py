@@ -581,6 +581,28 @@ def test_request_that_gets_no_turn_is_answered_with_503(counter: None, others: l
     assert stored("SELECT n FROM counter") == [(1,)]
 
 
+@pytest.mark.parametrize(("cause", "status"), [("no turn", 503), ("logout", 400)])
+def test_failed_save_of_a_session_in_the_database_is_answered_by_its_cause(node: None, cause: str, status: int) -> None:
+    def change_session(request: HttpRequest) -> HttpResponse:
+        request.session["visits"] = 2
+        if cause == "logout":
+            Session.objects.all().delete()
+        else:
+            writer.execute("BEGIN IMMEDIATE")
+        return HttpResponse()
+
+    urls = type("Urls", (), {"urlpatterns": [path("", change_session)]})
+    with (
+        database(NAME="sessions", OPTIONS={"timeout": 0.2}),
+        override_settings(SESSION_ENGINE="django.contrib.sessions.backends.db", ROOT_URLCONF=urls),
+        closing(geraft.db.connect(store(), "sessions")) as writer,
+    ):
+        call_command("migrate", verbosity=0)
+        client = Client(raise_request_exception=False)
+        assert client.session.session_key
+        assert client.get("/").status_code == status
+
+
 @pytest.mark.parametrize(
     ("error", "status"), [(geraft.db.CommitUnknown("no answer"), 504), (sqlite3.OperationalError("a bug"), 500)]
 )
