@@ -23,7 +23,7 @@ from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of
 from geraft.sites import read_setting
 from geraft_django import late
 from geraft_django.fills import batching_locations, is_session_key
-from geraft_django.opened import OpenedSite, opened_site, store
+from geraft_django.opened import OpenedSite, site_of_caches
 from geraft_django.patterns import KeyPattern, escaped
 
 if TYPE_CHECKING:
@@ -80,6 +80,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
 
     LOCATION names the cache, because a site may have several. Sites with different secret keys get separate caches.
+    While the site's tests run, the cache is in the memory of the process instead.
 
     The cache accepts these OPTIONS:
 
@@ -114,7 +115,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     def _items(self) -> _Items:
         """Return the cache in the cluster with its signer. Backends with equal options share the returned object."""
-        site = opened_site()
+        site = site_of_caches()
         options = (
             type(self),
             self._name,
@@ -259,7 +260,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         if timeout and not timeout > late.SECONDS_MAX:
             kind, lease_seconds = late.TimedLock, float(timeout)
         return kind(
-            store(),
+            site_of_caches().store,
             name,
             lease_seconds=lease_seconds,
             blocking=blocking,

@@ -19,7 +19,7 @@ from geraft.sites import SETTING_NAMES, HiddenText, Site, SiteSettings
 
 EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
 SETTING_FORMAT = 'GERAFT["{}"]'
-KEYS = (*SETTING_NAMES, "APP")
+KEYS = (*SETTING_NAMES, "APP", "REAL_CACHE_IN_TESTS")
 ALTERNATIVES = {"MEMBERS": "JOIN", "JOIN": "MEMBERS", "TLS_DIR": "SECRET"}
 
 
@@ -36,6 +36,7 @@ def read_settings() -> SiteSettings:
             near = get_close_matches(str(key).upper(), KEYS, 1)
             hint = f": did you mean {near[0]}?" if near else f"; there are {', '.join(KEYS)}"
             raise ImproperlyConfigured(f"GERAFT has no key {key!r}{hint}")
+    has_real_cache_in_tests()
     try:
         found = read_site_settings(_values_in_code(given), SETTING_FORMAT)
     except ConfigError as error:
@@ -46,6 +47,14 @@ def read_settings() -> SiteSettings:
             " script that is started elsewhere would open another directory"
         )
     return found
+
+
+def has_real_cache_in_tests() -> bool:
+    """Return GERAFT["REAL_CACHE_IN_TESTS"]. Raises ImproperlyConfigured unless it is a boolean."""
+    is_real = _with_hidden_secret(getattr(settings, "GERAFT", None)).get("REAL_CACHE_IN_TESTS", False)
+    if not isinstance(is_real, bool):
+        raise ImproperlyConfigured(f'GERAFT["REAL_CACHE_IN_TESTS"] must be True or False, not {is_real!r}')
+    return is_real
 
 
 def code_directories() -> list[str | os.PathLike[str]]:

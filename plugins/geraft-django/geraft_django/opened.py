@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Any, TypeVar, cast, overload
+from typing import Any, TypeVar, overload
 
 import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
@@ -13,7 +13,7 @@ import geraft
 from geraft.node.opener import mark_site_keys
 from geraft.threads.late_imports import late_import
 from geraft.web import SiteNames, Visits
-from geraft_django import conf, late
+from geraft_django import conf, during_tests, late
 from geraft_django.db import options
 from geraft_django.serving import has_served
 
@@ -69,12 +69,13 @@ def store(kind: type[Any] | None = None) -> Any:
     function where you need it, not while a module is imported. Raises ImproperlyConfigured, and the errors of
     geraft.open.
     """
-    found = _in_tests[-1] if _in_tests else _opened.get()
-    if kind is None:
-        kind = late.Structures
+    return _checked(_in_tests[-1] if _in_tests else _opened.get(), late.Structures if kind is None else kind)
+
+
+def _checked(found: Any, kind: type[Any]) -> Any:
     if not isinstance(found, kind):
         raise ImproperlyConfigured(f"GERAFT: the cluster holds a {type(found).__name__}, not a {kind.__name__}")
-    return cast(Any, found)
+    return found
 
 
 class OpenedSite:
@@ -83,7 +84,7 @@ class OpenedSite:
     def __init__(self, held: late.Structures, secret_keys: tuple[str, ...]) -> None:
         self.store = held
         self.secret_keys = secret_keys
-        self.names = SiteNames(held, secret_keys, conf.read_settings().site, _program())
+        self.names = names_in(held)
         self.caches: dict[Any, Any] = {}
         """Objects that the cache backends share. Django creates a new backend in each thread, greenlet or request."""
 
@@ -93,15 +94,31 @@ def opened_site() -> OpenedSite:
 
     A new OpenedSite is created when the store or a secret key changes, for example in a forked child or a test.
     """
-    global _site
-    site, held = _site, _in_tests[-1] if _in_tests else _opened.get()
+    return _site_over("store", _in_tests[-1] if _in_tests else _opened.get())
+
+
+def site_of_caches() -> OpenedSite:
+    """Return the OpenedSite for caches and sessions. During tests its store is in memory, also without the mixin."""
+    if not _in_tests and during_tests.are_caches_in_memory():
+        return _site_over("caches of tests", during_tests.store_in_memory.get())
+    return opened_site()
+
+
+def _site_over(purpose: str, held: Any) -> OpenedSite:
+    site = _sites.get(purpose)
     keys = (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
     if site is None or site.store is not held or site.secret_keys != keys:
-        site = _site = OpenedSite(store(), keys)
+        site = _sites[purpose] = OpenedSite(_checked(held, late.Structures), keys)
     return site
 
 
-_site: OpenedSite | None = None
+_sites: dict[str, OpenedSite] = {}
+"""The latest OpenedSite for each purpose."""
+
+
+def names_in(held: late.Structures) -> SiteNames:
+    """Return the names of this site's structures in the cluster of `held`."""
+    return SiteNames(held, _secret_keys(), conf.read_settings().site, _program())
 
 
 def own_name(name: str, *, lasting: bool = False) -> str:

@@ -30,6 +30,7 @@ from geraft.db.upload_copies import COPIES_BYTES_MAX, UploadCopies
 from geraft.db.upload_names import fits, shortened
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads, uploads_of_site
 from geraft_django import opened
+from geraft_django.during_tests import are_tests_running
 
 logger = logging.getLogger("geraft.uploads")
 
@@ -61,7 +62,7 @@ class GeraftStorage(Storage):  # type: ignore[misc]
     @property
     def uploads(self) -> Uploads:
         """The files of this storage. Opens the site's store at the first use, except in tests."""
-        if _are_tests_running() and not opened._in_tests:
+        if are_tests_running() and not opened._in_tests:
             return shared_uploads(None, self.database, self.bytes_max)
         return uploads_of_site(opened.store(), self.database, self.bytes_max)
 
@@ -116,6 +117,11 @@ class GeraftStorage(Storage):  # type: ignore[misc]
         return super().get_available_name(name, max_length)
 
     def get_alternative_name(self, file_root: str, file_ext: str) -> str:
+        """Return the name with a random suffix. With allow_overwrite it gets none, so a name that was cut to max_length
+        is the same at each upload."""
+        # Before 5.1, Django asks for alternatives until the name is unused, whatever is_name_available returns.
+        if self.allow_overwrite and hasattr(Storage, "is_name_available"):
+            return shortened(file_root + file_ext)
         return shortened(super().get_alternative_name(file_root, file_ext))
 
     def is_name_available(self, name: str, max_length: int | None = None) -> bool:
@@ -289,12 +295,6 @@ async def _asynchronous(parts: Iterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the parts one by one. Under ASGI, Django reads an ordinary iterator into memory before it sends a byte."""
     while part := await sync_to_async(lambda: next(parts, b""))():
         yield part
-
-
-def _are_tests_running() -> bool:
-    """Return whether a test runner has set the test environment up. A shell that does so has the real models."""
-    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
-    return hasattr(state, "saved_data") and ("django.test.runner" in sys.modules or "pytest" in sys.modules)
 
 
 def _cleaned(name: str) -> str:

@@ -104,6 +104,15 @@ def test_options_are_used_and_deconstructed(storage: Any) -> None:
     assert len(other.save("a-long-name.txt", ContentFile(""), max_length=14)) == 14
 
 
+@pytest.mark.parametrize("max_length", [None, 100, 300])
+@pytest.mark.parametrize("root", ["report" * 20, "report" * 60, "報告" * 60], ids=["long", "very long", "wide"])
+def test_overwriting_storage_replaces_a_file_with_a_long_name(storage: Any, root: str, max_length: int | None) -> None:
+    overwriting = GeraftStorage(storage.database, allow_overwrite=True)
+    (name,) = {overwriting.save(f"{root}.pdf", ContentFile(text), max_length) for text in ("old", "new")}
+    assert (storage.listdir(""), content_of(storage, name)) == (([], [name]), b"new")
+    assert len(name) <= (max_length or 255) and name.endswith(".pdf")
+
+
 def test_stream_gets_another_name_if_its_name_is_taken_during_the_upload(storage: Any) -> None:
     class Stream(io.RawIOBase):
         def read(self, size: int = -1) -> bytes:

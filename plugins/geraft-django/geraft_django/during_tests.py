@@ -1,0 +1,54 @@
+"""Detects a run of the site's tests, and provides the cluster in memory for their caches and sessions."""
+
+from __future__ import annotations
+
+import sys
+import time
+from functools import partial
+from typing import Any
+
+from django.conf import Settings, UserSettingsHolder, settings
+
+from geraft.threads.late_imports import late_import
+from geraft.threads.per_process import PerProcess
+from geraft_django import conf
+
+
+def are_tests_running() -> bool:
+    """Return whether a test runner has set the test environment up. A shell that does so has the real models."""
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    return hasattr(state, "saved_data") and ("django.test.runner" in sys.modules or "pytest" in sys.modules)
+
+
+def are_caches_in_memory() -> bool:
+    """Return whether tests are running that have not asked for the real cluster."""
+    return are_tests_running() and not conf.has_real_cache_in_tests() and not _has_test_replaced_geraft()
+
+
+def _has_test_replaced_geraft() -> bool:
+    """Return whether override_settings(GERAFT=...) is in effect.
+
+    Each override is a layer on the earlier settings. The lowest layer of settings.configure() has the same class, but
+    lies on Django's module of defaults.
+    """
+    layer = settings._wrapped
+    while isinstance(below := getattr(layer, "default_settings", None), Settings | UserSettingsHolder):
+        if "GERAFT" in vars(layer):
+            return True
+        layer = below
+    return False
+
+
+def _make_store() -> Any:
+    with late_import():
+        from geraft.frameworks.site_store import with_call_options
+        from geraft.testing.memory import MemoryCluster
+
+    cluster = MemoryCluster(conf.read_app())
+    # Tools that freeze time replace time.monotonic. Its jump at the end of a freeze would expire every item.
+    cluster.run_by(partial(time.clock_gettime, time.CLOCK_MONOTONIC))
+    return with_call_options(conf.read_settings(), cluster.object(), cluster, None)
+
+
+store_in_memory: PerProcess[Any] = PerProcess(_make_store)
+"""The object for caches and sessions during tests. Like Django's LocMemCache, it keeps its items between tests."""
