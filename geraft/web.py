@@ -274,12 +274,27 @@ class SiteNames:
                 found = self._names[name] = self._find(name, lasting) if self._marks else name
         return found
 
-    def _find(self, name: str, lasting: bool) -> str:
+    def is_of_other_site(self, name: str) -> bool:
+        """Return whether another site has got this name from `own` with lasting=True. It reads the cluster."""
+        if not self._marks:
+            return False
+        sites = self._identified_sites().copy()
+        if owner := sites.get(f"name {name}"):
+            return bool(owner != self._lasting_identity)
+        owners = [identity for identity in sites.values() if identity and name.endswith(f" {identity}")]
+        return bool(owners) and max(owners, key=len) != self._lasting_identity  # the name of a site may end in another
+
+    def _identified_sites(self) -> Any:
+        """Return the dict SITES, after this site has been looked up or recorded in it."""
         from geraft.structures.base.repeated_writes import with_repeated_writes
 
         sites = with_repeated_writes(self.store).with_options(consistency="linearizable").dict(SITES)
         if not self._identity:
             self._identify(sites)
+        return sites
+
+    def _find(self, name: str, lasting: bool) -> str:
+        sites = self._identified_sites()
         identity, plain = self._lasting_identity if lasting else self._identity, f"name {name}"
         owner = sites.get(plain) or sites.setdefault(plain, identity)
         if self._has_new_key and (owner != self._identity or self._lasting_identity != self._identity):

@@ -23,9 +23,11 @@ from geraft.errors import ConfigError, GeraftError, StorageForeign, Unreachable
 from geraft.names import check_id, check_text, checked_address, checked_addresses, checked_members, printable
 
 if TYPE_CHECKING:
+    from geraft.admin.site_databases import SiteDatabases
     from geraft.client import Client
     from geraft.security.tls import Tls
     from geraft.sites import Site
+    from geraft.web import SiteNames
 
 Verb = TypeVar("Verb", bound=Callable[..., Any])
 Checked = TypeVar("Checked")
@@ -57,6 +59,15 @@ class Failed(Exception):
 def one_line(text: object) -> str:
     """Join the text to one line and escape its control characters for a terminal."""
     return printable(" ".join(str(text).split()))
+
+
+def confirm_choice(message: str) -> None:
+    """Print which data the command will change. At a terminal, also ask for a confirmation, and raise Failed without
+    it. A script continues."""
+    click.echo(one_line(f"geraft: {message}"), err=True)
+    is_at_terminal = all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+    if is_at_terminal and not click.confirm("Continue?", err=True):
+        raise Failed("nothing was changed")
 
 
 def for_terminal(value: bytes) -> str:
@@ -477,27 +488,32 @@ class SiteCall(NamedTuple):
 
     has_other_seeds: whether GERAFT_SEEDS is set, which overrides the addresses in the site's settings.
     is_from_environment: whether the settings are only those of the variables GERAFT_*.
+    databases: the site's own databases, if its settings name them.
+    names_in: a function that returns the names of the site's structures in a cluster's object, if they can be known.
     """
 
     site: Site
     has_other_seeds: bool
     is_from_environment: bool = False
+    databases: SiteDatabases | None = None
+    names_in: Callable[[Any], SiteNames] | None = None
 
 
-def _site_call() -> SiteCall | None:
+def current_site_call() -> SiteCall | None:
+    """Return the site for which the verb runs, with everything that is known of it; None without a site."""
     context = click.get_current_context(silent=True)
     return context.find_object(SiteCall) if context is not None else None
 
 
 def current_site() -> Site | None:
     """Return the site if the verb runs as `flask geraft`, as `manage.py geraft`, or for GERAFT_DIRECTORY."""
-    call = _site_call()
+    call = current_site_call()
     return call.site if call is not None else None
 
 
 def is_site_from_environment() -> bool:
     """Return whether the verb runs for a site without the site's code, so that its class is unknown."""
-    call = _site_call()
+    call = current_site_call()
     return call is not None and call.is_from_environment
 
 
@@ -518,7 +534,7 @@ def client_of(seeds: Sequence[str], timeout_seconds: float, group: str) -> Clien
     """
     from geraft.client import Client
 
-    tls, call = current_credentials(), _site_call()
+    tls, call = current_credentials(), current_site_call()
     if call is not None and not call.has_other_seeds and not group:
         is_typed = click.get_current_context().get_parameter_source("seeds") is click.core.ParameterSource.COMMANDLINE
         if not is_typed and (client := call.site.client(timeout_seconds, tls)) is not None:

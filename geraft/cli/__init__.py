@@ -33,7 +33,7 @@ The building blocks of verbs, and all other code that plugins use too, are in ge
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -42,7 +42,9 @@ from geraft.admin.command import LazyVerbGroup, SiteCall
 from geraft.common.moved_modules import keep_earlier_paths
 
 if TYPE_CHECKING:
+    from geraft.admin.site_databases import SiteDatabases
     from geraft.sites import Site
+    from geraft.web import SiteNames
 
 keep_earlier_paths()
 
@@ -150,9 +152,17 @@ def run_for(seeds: Iterable[str], arguments: Sequence[str], *, tls_dir: str = ""
         main(list(arguments), **options)
 
 
-def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
+def run_for_site(
+    site: Site,
+    arguments: Sequence[str],
+    *,
+    databases: SiteDatabases | None = None,
+    names_in: Callable[[Any], SiteNames] | None = None,
+    **options: Any,
+) -> None:
     """Run the command `geraft` with the class, directory, id, members and credentials of a web site as its defaults.
 
+    databases, names_in: the data of the cluster that belongs to the site, as in SiteCall.
     options: arguments of click.Command.main, such as prog_name and standalone_mode.
 
     Raises ConfigError if the directory holds a store that a site can't open.
@@ -161,7 +171,7 @@ def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
 
     if site.role == "spawn" and site.directory and set(arguments[:1]) & {"restore", "recover", "log", "replay"}:
         wait_until_unused_node_ends(site)  # these verbs need a stopped node
-    call = SiteCall(site, has_other_seeds="GERAFT_SEEDS" in os.environ)
+    call = SiteCall(site, has_other_seeds="GERAFT_SEEDS" in os.environ, databases=databases, names_in=names_in)
     run_for(site.seeds(), arguments, tls_dir=str(site.tls_dir), obj=call, default_map=option_defaults(site), **options)
 
 

@@ -6,7 +6,7 @@ import os
 import sqlite3
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import datetime
 from importlib.util import find_spec
@@ -21,8 +21,10 @@ from geraft.admin.command import (
     TextParam,
     Verb,
     VerbGroup,
+    confirm_choice,
     current_credentials,
     current_site,
+    current_site_call,
     explain_state_errors,
     is_site_from_environment,
     make_app,
@@ -30,6 +32,7 @@ from geraft.admin.command import (
     one_line,
     tls_option,
 )
+from geraft.admin.site_databases import SiteDatabases
 from geraft.cli.backup_files import key_option
 from geraft.cli.history import moment_in_backup, moment_in_node
 from geraft.cli.log import read_batches
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
     from geraft.storage.disk import DiskStorage
 
 DEFAULT_CLASS = "geraft.structures:Structures"
+TABLES_SHOWN = 8
 
 
 @click.group(cls=VerbGroup)
@@ -63,8 +67,16 @@ def db() -> None:
 
 
 _name_option = click.option(
-    "--name", type=TextParam(), default="default", show_default=True, help="Name of the database."
+    "--name",
+    type=TextParam(),
+    default=None,
+    help="Name of the database.  [default: the site's database under `manage.py` and `flask`, or else `default`]",
 )
+
+
+def _databases_of_site() -> SiteDatabases:
+    call = current_site_call()
+    return (call and call.databases) or SiteDatabases()
 
 
 def _node_options(verb: Verb) -> Verb:
@@ -100,7 +112,7 @@ def _node_options(verb: Verb) -> Verb:
 @click.option("--rewrite-decimals", is_flag=True, help="Correct decimals that an older SQLite has rounded differently.")
 def import_(
     file: Path,
-    name: str,
+    name: str | None,
     data_dir: Path | None,
     factory: Callable[[], Any] | None,
     timeout_seconds: float,
@@ -114,6 +126,9 @@ def import_(
 
     The disk space is checked first. Beyond its reserve, a node needs at least twice the size of FILE. This machine
     needs that size once more in the node's directory, and once in the temporary directory.
+
+    If neither --name nor the settings of a site single a database out, --replace first prints the name and the tables
+    of the database that it will replace. At a terminal, it then asks for a confirmation.
 
     Run the import on one machine only. Writes to FILE after it was copied are not imported.
 
@@ -130,13 +145,41 @@ def import_(
     _require_apsw()
     from geraft.db import import_file
 
-    with _opened(data_dir, factory, timeout_seconds, may_create=True) as store, progress_bars() as show:
+    is_name_certain = name is not None or _databases_of_site().is_clear
+    if name is None:
+        name = _databases_of_site().choose("default", "--name")
+    with _opened(data_dir, factory, timeout_seconds, may_create=True) as store:
+        if replaces and not is_name_certain:
+            _confirm_replacement(store, name, timeout_seconds)
         options: dict[str, Any] = {"replace": replaces, "rewrite_decimals": rewrite_decimals}
-        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
+        with (
+            progress_bars() as show,
+            warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught,
+        ):
             size_bytes = import_file(store, file, name, timeout=timeout_seconds, on_progress=show, **options)
     for warning in caught:
         click.echo(one_line(f"geraft: warning: {warning.message}"), err=True)
     click.echo(one_line(f"database {name}: imported {size_bytes} bytes from {click.format_filename(file)}"))
+
+
+def _confirm_replacement(store: Any, name: str, timeout_seconds: float) -> None:
+    """Announce the tables that the import will replace, if there are any. Raises Failed if the user declines."""
+    from geraft.db import Unavailable, connect
+
+    query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' ORDER BY name"
+    message = f"without --name, the import replaces the database {name!r}"
+    try:
+        with closing(connect(store, name, timeout=timeout_seconds)) as connection:
+            tables = [table for (table,) in connection.execute(query).fetchall()]
+    except Unavailable:
+        raise
+    except sqlite3.DatabaseError as error:  # the import may be meant to repair this
+        confirm_choice(f"{message}, whose tables can't be read: {error}")
+        return
+    if len(tables) > TABLES_SHOWN:
+        tables[TABLES_SHOWN:] = [f"and {len(tables) - TABLES_SHOWN} more"]
+    if tables:
+        confirm_choice(f"{message}, which has the tables {', '.join(tables)}")
 
 
 @db.command()
@@ -155,7 +198,7 @@ def import_(
 @key_option
 def export(
     file: Path,
-    name: str,
+    name: str | None,
     data_dir: Path | None,
     factory: Callable[[], Any] | None,
     timeout_seconds: float,
@@ -183,6 +226,8 @@ def export(
     _require_apsw()
     from geraft.db import export_file
 
+    if name is None:
+        name = _databases_of_site().choose("default", "--name")
     if at is not None or source is not None:
         return _export_earlier(file, name, data_dir, force, at, source, key_file)
     consistency: Literal["linearizable", "stale"] = "stale" if stale else "linearizable"

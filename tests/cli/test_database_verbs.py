@@ -147,6 +147,26 @@ def test_import_shows_its_progress_on_a_terminal(running: ForkedCluster, tmp_pat
     assert b"sending" in shown and b"100%" in shown
 
 
+@pytest.mark.parametrize(("answer", "status", "rows"), [(b"n\n", 1, 1), (b"y\n", 0, 2)])
+def test_replacement_without_a_name_needs_a_confirmation_on_a_terminal(
+    geraft: Command, running: ForkedCluster, tmp_path: Path, answer: bytes, status: int, rows: int
+) -> None:
+    replace = ("db", "import", "--replace", *of_node(running, "n1"))
+    succeeded(geraft(*replace, str(make_file(tmp_path / "old", 1)), "--name", "default"))
+    screen, terminal = pty.openpty()
+    command = geraft_command(*replace, str(make_file(tmp_path / "new", 2)))
+    shown = b""
+    with subprocess.Popen(command, stdin=terminal, stderr=terminal, env=environment()) as process:
+        os.close(terminal)
+        with open(screen, "r+b", buffering=0) as file, suppress(OSError):  # Linux reports the end as an error
+            file.write(answer)
+            while piece := file.read(65536):
+                shown += piece
+    assert b"the import replaces the database 'default', which has the tables notes" in shown
+    succeeded(geraft("db", "export", str(tmp_path / "copy"), *of_node(running, "n1")))
+    assert (process.returncode, rows_in(tmp_path / "copy")) == (status, rows)
+
+
 def test_status_shows_the_holder_of_a_lease_as_text(running: ForkedCluster) -> None:
     with Client(running.addresses, 30.0, tls=running.credentials_of(ADMIN)) as client:
 

@@ -7,25 +7,27 @@
 
     store().dict("accounts")["ann"] = 500
 
-opened      store: the object that the site's processes share, opened at its first use in each of them
-serving     whether this process has begun a request
-late        the names that need the structures, imported at their first use
-conf        the setting GERAFT
-checks      errors in the settings, for manage.py check
-options     wrong options of caches and task backends, which stop the site at its start
-db          the database backend
-cache       GeraftCache
-fills       the settings that decide which fills of caches wait in their request
-locks       the locks of the cache, and LockError
-patterns    the glob patterns of cache.keys and cache.delete_pattern
-sessions    SessionStore, the session engine
-storage     GeraftStorage for uploaded files, and the view that serves them
-middleware  responses for errors
-signals     signals of geraft as Django signals
-urls        a health check for this node
-tasks       GeraftTasks, a backend for the tasks of Django 6
-test        GeraftTestMixin: a cluster in memory, rolled back after each test
-management  manage.py geraft, manage.py geraft_worker, manage.py geraft_import_media, manage.py geraft_export_media
+opened         store: the object that the site's processes share, opened at its first use in each of them
+serving        whether this process has begun a request
+late           the names that need the structures, imported at their first use
+conf           the setting GERAFT
+checks         errors in the settings, for manage.py check
+options        wrong options of caches and task backends, which stop the site at its start
+db             the database backend
+cache          GeraftCache
+fills          the settings that decide which fills of caches wait in their request
+locks          the locks of the cache, and LockError
+patterns       the glob patterns of cache.keys and cache.delete_pattern
+sessions       SessionStore, the session engine
+storage        GeraftStorage for uploaded files, and the view that serves them
+middleware     responses for errors
+signals        signals of geraft as Django signals
+urls           a health check for this node
+tasks          GeraftTasks, a backend for the tasks of Django 6
+test           GeraftTestMixin: a cluster in memory, rolled back after each test
+during_tests   the cluster in memory for the caches and sessions of tests without that mixin
+own_databases  the names of the site's databases, as defaults for its commands
+management     manage.py geraft, geraft_worker, geraft_import_media and geraft_export_media
 """
 
 import geraft.common.same_release as _same_release  # noqa: F401

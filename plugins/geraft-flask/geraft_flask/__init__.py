@@ -21,6 +21,7 @@ databases       the site's node and requests, for SQLAlchemy and geraft.db
 uploads         save, open, delete and send for uploaded files
 pages           health, readiness, status and metrics
 commands        flask geraft COMMAND
+own_databases   the names of the site's databases, as defaults for those commands
 cache           for Flask-Caching, Flask-Session and other users of cachelib caches
 fills           the part of a request in which the fills of caches wait
 rate_limits     for Flask-Limiter

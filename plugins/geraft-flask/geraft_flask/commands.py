@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -14,7 +14,9 @@ from geraft.admin.early_command import EarlyCommand
 from geraft.errors import ConfigError
 from geraft.sites import BEFORE_OPEN, Site
 from geraft.structures import Structures
+from geraft_flask.own_databases import databases_in
 from geraft_flask.settings import read_settings
+from geraft_flask.site_nodes import all_nodes
 
 MEDIA_VERBS = ("export-media", "import-media")
 """Verbs that the command `geraft` lacks, as only a site has uploads."""
@@ -30,7 +32,7 @@ def command_for(app: Flask, make: Callable[[], Any], prefix: str) -> click.Comma
             settings = read_settings(app.config, prefix)
         except ConfigError as error:  # from a setting that init_app has not seen
             raise click.ClickException(str(error)) from None
-        _run(name, arguments, settings.of_node(make))
+        _run(arguments, settings.of_node(make), app.config, prefix)
 
     return _command(name, run)
 
@@ -47,16 +49,25 @@ def _command(name: str, run: Callable[..., None]) -> click.Command:
     )
 
 
-def _run(name: str, arguments: tuple[str, ...], site: Site) -> None:
+def _run(arguments: tuple[str, ...], site: Site, config: Mapping[str, Any], prefix: str) -> None:
     from geraft.cli import run_for_site
 
+    name = prefix.lower()
     if arguments and arguments[0] in MEDIA_VERBS:
         from geraft.cli.media import export_media, import_media
 
         verb = export_media if arguments[0] == "export-media" else import_media
         verb(site, arguments[1:], prog_name=f"flask {name} {arguments[0]}")
     else:
-        run_for_site(site, arguments, prog_name=f"flask {name}")
+        databases = databases_in(config, site.directory, prefix)
+        run_for_site(site, arguments, databases=databases, prog_name=f"flask {name}")
+
+
+def _run_early(arguments: tuple[str, ...], site: Site) -> None:
+    """Run the verb while the site loads, with the settings that the site has made so far."""
+    opening = [node for node in list(all_nodes.values()) if node.prefix == "GERAFT"]
+    configs = [node.config for node in opening if node.settings().directory == site.directory]
+    _run(arguments, site, configs[-1] if configs else {}, "GERAFT")
 
 
 def _load_and_run(arguments: tuple[str, ...]) -> None:
@@ -64,7 +75,7 @@ def _load_and_run(arguments: tuple[str, ...]) -> None:
     from geraft.cli import is_verb_of_plugin
 
     context = click.get_current_context()
-    early = EarlyCommand("GERAFT_{}", arguments, partial(_run, "geraft", arguments))
+    early = EarlyCommand("GERAFT_{}", arguments, partial(_run_early, arguments))
     if not is_verb_of_plugin(arguments):
         BEFORE_OPEN.append(early.before_open)
         context.call_on_close(partial(BEFORE_OPEN.remove, early.before_open))

@@ -49,6 +49,7 @@ class FailedTask(NamedTuple):
 
     requeue, forget: functions that queue the task again or delete it. They return False if the task is no longer in the
     failed state.
+    holder: for django.tasks, the name of the structure that holds the failure. It shows to which site the task belongs.
     """
 
     place: TaskQueue
@@ -58,6 +59,7 @@ class FailedTask(NamedTuple):
     error: str
     requeue: Callable[[], object]
     forget: Callable[[], object]
+    holder: str = ""
 
 
 class Overview:
@@ -137,6 +139,7 @@ class Overview:
                     held["errors"][-1][1],
                     partial(self._requeue_django_task, results, queue, id, held),
                     partial(self._forget_django_task, results, id, held),
+                    results,
                 )
 
     def _requeue_django_task(self, results_name: str, queue: str, id: str, held: dict[str, Any]) -> bool:
@@ -179,6 +182,7 @@ class Overview:
                     f"dead letter after {letter.attempts} attempts: {letter.why}",
                     partial(queue.retry_dead, letter.number),
                     partial(queue.bury_dead, letter.number),
+                    name if place.kind == DJANGO else "",
                 )
 
 

@@ -19,8 +19,10 @@ from geraft.admin.command import (
     VerbGroup,
     client_of,
     cluster_options,
+    confirm_choice,
     current_credentials,
     current_site,
+    current_site_call,
     for_terminal,
     timeout_option,
 )
@@ -58,6 +60,9 @@ def tasks() -> None:
     a task worker has refused. If one dead letter has an argument of a registered class, the command treats all dead
     letters of that queue as a single item, which it lists, requeues or forgets as a whole. For django.tasks, the
     command reads all results to find the failed ones.
+
+    Under `manage.py`, --all leaves the django.tasks of other sites alone. Other tasks do not record their site. So
+    under `manage.py` and `flask`, --all without --app first prints their applications, and asks at a terminal.
 
     \b
     Example
@@ -180,7 +185,10 @@ def _change(done: str, change: Callable[[FailedTask], object], options: dict[str
         raise click.UsageError("give either the ids of failed tasks or --all")
     with _connected(options) as store:
         # A list, so that a task that fails again meanwhile is not selected twice.
-        changed = [(one.id, change(one)) for one in list(_selected(store, options))]
+        selected = list(_selected(store, options))
+        if options["is_all"]:
+            selected = _of_this_site(selected, store, is_app_named=options["app"] is not None)
+        changed = [(one.id, change(one)) for one in selected]
     ids = [id for id, is_changed in changed if is_changed]
     click.echo(json.dumps({done: ids}, indent=2) if options["as_json"] else f"{done}: {len(ids)}")
     if len(ids) < len(changed):
@@ -189,6 +197,30 @@ def _change(done: str, change: Callable[[FailedTask], object], options: dict[str
             "these tasks were skipped, because they have changed meanwhile or their arguments were too large to"
             f" keep: {left}"
         )
+
+
+def _of_this_site(selected: list[FailedTask], store: Structures, *, is_app_named: bool) -> list[FailedTask]:
+    """Return the tasks that --all means for the site of the command; all of them if the command has no site.
+
+    The cluster records to which site the tasks of django.tasks belong. The applications of other tasks are announced,
+    unless the user has named one. Raises Failed if the user declines.
+    """
+    call = current_site_call()
+    if call is None:
+        return selected
+    unclear = selected
+    if call.names_in is not None:
+        holders = {one.holder for one in selected if one.holder}
+        foreign = set(filter(call.names_in(store).is_of_other_site, holders))
+        if left := sum(one.holder in foreign for one in selected):
+            click.echo(f"geraft: failed tasks of other sites, which --all leaves alone: {left}", err=True)
+        selected = [one for one in selected if one.holder not in foreign]
+        unclear = [one for one in selected if not one.holder]
+    if unclear and not is_app_named:
+        counts = Counter(f"{one.place.app!r} ({one.place.kind})" for one in unclear)
+        listed = ", ".join(f"{count} of {app}" for app, count in sorted(counts.items()))
+        confirm_choice(f"without --app, --all includes the failed tasks of every application in the cluster: {listed}")
+    return selected
 
 
 def _client(options: dict[str, Any]) -> Client:

@@ -61,6 +61,14 @@ def _run_and_exit(arguments: list[str]) -> None:
 
 def _geraft(arguments: list[str], *, standalone_mode: bool) -> None:
     from geraft.cli import run_for_site
+    from geraft_django.opened import names_in
+    from geraft_django.own_databases import databases_of_models
 
-    site = conf.site_of(conf.read_settings())
-    run_for_site(site, arguments, prog_name="manage.py geraft", standalone_mode=standalone_mode)
+    run_for_site(
+        conf.site_of(conf.read_settings()),
+        arguments,
+        databases=databases_of_models(),
+        names_in=names_in,
+        prog_name="manage.py geraft",
+        standalone_mode=standalone_mode,
+    )

@@ -6,11 +6,11 @@ from contextlib import redirect_stderr, redirect_stdout
 from typing import Any
 
 import click
-from django.core.files.storage import default_storage
 from django.core.management.base import BaseCommand, CommandError
 
 from geraft.cli.media import export_media
 from geraft_django import conf
+from geraft_django.own_databases import databases_of_uploads
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -27,7 +27,10 @@ class Command(BaseCommand):  # type: ignore[misc]
         parser.add_argument("--database", help="The database of the files; by default that of the default storage.")
 
     def handle(self, **options: Any) -> None:
-        arguments = ["--database", options["database"] or getattr(default_storage, "database", "uploads")]
+        try:
+            arguments = ["--database", options["database"] or databases_of_uploads().choose("uploads", "--database")]
+        except click.UsageError as error:
+            raise CommandError(error.format_message()) from error
         if options["at"] is not None:
             arguments += ["--at", str(options["at"])]
         if options["stale"]:

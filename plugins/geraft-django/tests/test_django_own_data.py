@@ -1,0 +1,169 @@
+"""The commands of a site act on its own data, if other sites share the cluster."""
+
+from __future__ import annotations
+
+import sqlite3
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
+pytest.importorskip("apsw", reason="make .venv/dev installs it")
+
+import click
+from django.core.files.base import ContentFile
+from django.core.management import CommandError, call_command
+from django.test import override_settings
+from geraft_django import opened, store
+from geraft_django.storage import GeraftStorage
+
+import geraft.db
+from geraft.cli import main
+from geraft.testing.cluster import free_addresses
+
+pytestmark = [
+    pytest.mark.slow,  # the first test starts a node
+    pytest.mark.filterwarnings("ignore:Overriding setting DATABASES"),  # only the command reads it
+]
+
+NAMES = ("default", "blog", "reports")
+OTHER_ENGINE = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    given = {"DIRECTORY": tmp_path_factory.mktemp("site") / "n1", "MEMBERS": {"n1": free_addresses(1)[0]}}
+    with override_settings(GERAFT=given):
+        yield
+
+
+@pytest.fixture
+def file(node: None, tmp_path: Path) -> str:
+    """A file to import. Its only row is "file", and that of each database in the cluster is the database's name."""
+    with closing(sqlite3.connect(tmp_path / "in.sqlite3")) as plain:
+        plain.executescript("CREATE TABLE origin (name); INSERT INTO origin VALUES ('file')")
+    for name in NAMES:
+        with closing(geraft.db.connect(store(), name)) as connection:
+            connection.executescript(f"DROP TABLE IF EXISTS origin; CREATE TABLE origin AS SELECT '{name}' AS name")
+    return str(tmp_path / "in.sqlite3")
+
+
+def origin_in(connection: Any) -> str:
+    with closing(connection):
+        return str(connection.execute("SELECT name FROM origin").fetchall()[0][0])
+
+
+def replaced() -> list[str]:
+    return [name for name in NAMES if origin_in(geraft.db.connect(store(), name)) != name]
+
+
+def entry(name: str = "") -> dict[str, str]:
+    return {"ENGINE": "geraft_django.db", "NAME": name}
+
+
+@pytest.mark.parametrize(
+    ("databases", "expected", "is_announced"),
+    [
+        ({"default": entry()}, "default", False),
+        ({"default": entry("blog")}, "blog", False),
+        ({"default": entry("blog"), "replica": entry("blog"), "cache": OTHER_ENGINE}, "blog", False),
+        ({"default": entry(), "reports": entry()}, "default", True),
+        ({"default": OTHER_ENGINE, "shop": entry("default")}, "default", True),
+        ({"default": OTHER_ENGINE}, "default", True),
+        ({"default": entry("/srv/db.sqlite3")}, "default", True),
+    ],
+)
+def test_export_and_import_act_on_the_database_of_the_site(
+    file: str, capsys: pytest.CaptureFixture[str], databases: dict[str, Any], expected: str, is_announced: bool
+) -> None:
+    with override_settings(DATABASES=databases):
+        call_command("geraft", "db", "export", f"{file}.out")
+        call_command("geraft", "db", "import", file, "--replace")
+    assert (origin_in(sqlite3.connect(f"{file}.out")), replaced()) == (expected, [expected])
+    assert ("replaces the database 'default', which has the tables origin" in capsys.readouterr().err) == is_announced
+
+
+@pytest.mark.parametrize(
+    "databases",
+    [
+        {"default": entry("blog"), "reports": entry()},
+        {"default": entry("blog"), "shop": entry("default"), "reports": entry()},
+        {"default": OTHER_ENGINE, "reports": entry()},
+    ],
+)
+def test_site_without_a_clear_database_has_to_name_it(file: str, databases: dict[str, Any]) -> None:
+    with override_settings(DATABASES=databases):
+        for arguments in ["export", f"{file}.out"], ["import", file, "--replace"]:
+            with pytest.raises(click.UsageError, match=r"--name is required: .* reports"):
+                call_command("geraft", "db", *arguments)
+        assert replaced() == []
+        call_command("geraft", "db", "import", file, "--replace", "--name", "reports")
+    assert replaced() == ["reports"]
+
+
+def test_database_with_an_unreadable_schema_can_be_replaced(file: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with closing(geraft.db.connect(store())) as connection:
+        connection.executescript("PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE nonsense'")
+    call_command("geraft", "db", "import", file, "--replace")
+    assert (replaced(), "whose tables can't be read" in capsys.readouterr().err) == (["default"], True)
+
+
+def test_export_of_uploads_does_not_take_the_files_of_another_site(node: None, tmp_path: Path) -> None:
+    for database in "uploads", "invoices":
+        GeraftStorage(database).save(database, ContentFile(""))
+    storages = {
+        "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
+        "private": {"BACKEND": "geraft_django.storage.GeraftStorage", "OPTIONS": {"database": "invoices"}},
+    }
+    with override_settings(STORAGES=storages):
+        with pytest.raises(CommandError, match=r"--database is required: .* invoices"):
+            call_command("geraft_export_media", tmp_path)
+        call_command("geraft_export_media", tmp_path, database="invoices")
+    assert [path.name for path in tmp_path.iterdir()] == ["invoices"]
+
+
+@pytest.fixture
+def jobs(node: None, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """The package geraft_jobs, whose verb `tasks` the command line has for this test."""
+    verbs = pytest.importorskip("geraft_jobs.tasks_command", reason="make .venv/dev installs it")
+    monkeypatch.setitem(main.commands, "tasks", verbs.tasks)  # the tests switch installed plugins off
+    return sys.modules["geraft_jobs"]
+
+
+def add_failed_tasks(site: str) -> tuple[Any, Any]:
+    """Store a failed task and a dead letter as GeraftTasks does, which needs Django 6. Return their structures."""
+    with override_settings(SECRET_KEY=f"the key of {site}", ALLOWED_HOSTS=[site]):
+        results = store().cache(opened.own_name("django task results default", lasting=True))
+        queue = store().queue(opened.own_name("django tasks default default", lasting=True), attempts_max=1)
+    failure = {"status": "FAILED", "task": "tasks.send", "finished_at": datetime.now(UTC), "errors": [["", "wrong"]]}
+    results.set("a" * 32, failure | {"queue": queue.name})
+    queue.put("b" * 32)
+    queue.take().give_back()
+    return results, queue
+
+
+@pytest.mark.parametrize("site", ["shop", "blog"])  # only the first site has names without a suffix
+def test_all_failed_tasks_are_those_of_the_site(jobs: Any, capsys: pytest.CaptureFixture[str], site: str) -> None:
+    structures = {one: add_failed_tasks(one) for one in ("shop", "blog")}
+    with override_settings(SECRET_KEY=f"the key of {site}", ALLOWED_HOSTS=[site]):
+        call_command("geraft", "tasks", "forget", "--all")
+    kept = {one: (len(results), queue.sizes().dead > 0) for one, (results, queue) in structures.items()}
+    assert kept == dict.fromkeys(structures, (1, True)) | {site: (0, False)}
+    assert "failed tasks of other sites, which --all leaves alone" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("options", "is_announced"), [([], True), (["--app", "mails"], False)])
+def test_applications_of_other_tasks_are_announced(
+    jobs: Any, capsys: pytest.CaptureFixture[str], options: list[str], is_announced: bool
+) -> None:
+    tasks = jobs.Tasks(store(), name="mails")
+    tasks.task(name="send")(lambda: 1 / 0).later()
+    tasks.worker().run(until_empty=True)
+    call_command("geraft", "tasks", "forget", "--all", "--kind", "task", *options)
+    printed = capsys.readouterr()
+    assert (printed.out, "in the cluster: 1 of 'mails' (task)" in printed.err) == ("forgotten: 1\n", is_announced)
