@@ -4,7 +4,7 @@
 
 check, query, migrate
        The CPU time of `manage.py check`, of `manage.py shell` with one query, and of the first `manage.py migrate`. The
-       project is that of `django-admin startproject`. geraft's project also has the database, cache, sessions and
+       project is that of `django-admin startproject`. geraft's project also has the database, cache and
        uploads of the README, with ROLE "spawn". No node runs when a command starts, and the CPU time includes the node
        process up to its end.
 pages  The requests per second of the site, users and mixes of pages.py, on one machine. The node has its own process.
@@ -51,7 +51,6 @@ INSTALLED_APPS += ["geraft_django"]
 MIDDLEWARE.insert(0, "geraft_django.middleware.GeraftMiddleware")
 DATABASES = {"default": {"ENGINE": "geraft_django.db"}}
 CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
-SESSION_ENGINE = "geraft_django.sessions"
 STORAGES = {
     "default": {"BACKEND": "geraft_django.storage.GeraftStorage"},
     "staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"},

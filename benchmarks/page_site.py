@@ -69,7 +69,12 @@ settings.configure(
     SECRET_KEY="k" * 50,
     ALLOWED_HOSTS=["127.0.0.1"],
     ROOT_URLCONF=__name__,
-    INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth", *(["geraft_django"] if uses_geraft else [])],
+    INSTALLED_APPS=[
+        "django.contrib.contenttypes",
+        "django.contrib.auth",
+        "django.contrib.sessions",
+        *(["geraft_django"] if uses_geraft else []),
+    ],
     MIDDLEWARE=[
         *(["geraft_django.middleware.GeraftMiddleware"] if uses_geraft else []),
         "django.contrib.sessions.middleware.SessionMiddleware",

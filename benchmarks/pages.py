@@ -4,7 +4,7 @@
 
 gunicorn serves page_site.py on three machines, each with one worker of two threads. Six logged-in users, two on each
 machine, send requests without pauses. Nine of ten requests read a page. The tenth inserts a row and deletes one key of
-the cache. Each request loads its session from the cache, and its user from the database. The mixes are:
+the cache. Each request loads its session and its user from the database. The mixes are:
 
 cache    A page makes 80 reads of the cache, of which 54 repeat a key, and two queries. After a post, each user's next
          page misses six keys, and fills them from six more queries.
@@ -15,6 +15,8 @@ geraft has three nodes in processes of their own, and CONSISTENCY "lease". "batc
 cache's option BATCH_FILLS, and "baseline" is one that runs the code of another source tree. PostgreSQL and SQLite are
 set up as in models.py, and connections stay open. PostgreSQL's site has one Redis without replicas or persistence.
 SQLite's site has Django's cache in files, which all workers share.
+
+All sites have Django's default SESSION_ENGINE, except "own-sessions": that cluster has geraft_django.sessions.
 
 CPU time, log entries and messages are given for each request. The servers are the nodes, or PostgreSQL and Redis.
 Messages are those that the workers send: geraft's frames, PostgreSQL's statements and Redis's commands.
@@ -66,7 +68,8 @@ from web_worker import REDIS_MISSING, format_ratio
 from geraft import Client
 
 BATCH_FILLS = "batch-fills"
-SITES = (GERAFT, BATCH_FILLS, BASELINE, POSTGRESQL, SQLITE)
+OWN_SESSIONS = "own-sessions"
+SITES = (GERAFT, BATCH_FILLS, OWN_SESSIONS, BASELINE, POSTGRESQL, SQLITE)
 MIXES = ("cache", "commit", "queries")
 QUANTITIES = ("requests/s", "workers, ms", "servers, ms", "entries", "messages")
 USERS = 6
@@ -74,6 +77,10 @@ REQUESTS_PER_POST = 10
 WARM_UP_REQUESTS = 3
 MENU = [f"OPTION-{number}" for number in range(18)] * 4
 SITE_FILE = Path(__file__).with_name("page_site.py")
+
+
+def session_engine_of(name: str) -> str:
+    return "geraft_django.sessions" if name == OWN_SESSIONS else "django.contrib.sessions.backends.db"
 
 
 def fetch(port: int, path: str, cookies: dict[str, str], body: str | None = None) -> str:
@@ -125,7 +132,7 @@ class Site:
         self._tree = tree
         self._client: Client | None = None
         machines, cache = self._start_servers(name, folder)
-        environments = [self._environment(machine, cache) for machine in machines]
+        environments = [self._environment(machine, cache, session_engine_of(name)) for machine in machines]
         subprocess.run([sys.executable, SITE_FILE, str(USERS)], env=environments[0], check=True)
         self._ports = [self._start_gunicorn(environment) for environment in environments]
         posts = dict.fromkeys(range(1, USERS + 1), 0)
@@ -149,13 +156,11 @@ class Site:
         cache = {"BACKEND": "geraft_django.cache.GeraftCache", "OPTIONS": options}
         return cluster.machines({}, CONSISTENCY="lease"), cache
 
-    def _environment(self, machine: Machine, cache: dict[str, Any]) -> dict[str, str]:
+    def _environment(self, machine: Machine, cache: dict[str, Any], session_engine: str) -> dict[str, str]:
         settings = {"DATABASES": {"default": machine.database | {"CONN_MAX_AGE": None}}, "CACHES": {"default": cache}}
+        settings["SESSION_ENGINE"] = session_engine
         if machine.site:
-            settings |= {"GERAFT": machine.site, "SESSION_ENGINE": "geraft_django.sessions"}
-        else:  # a full cache in files drops random keys, so sessions need a cache of their own
-            settings["CACHES"]["sessions"] = cache | {"LOCATION": f"{cache['LOCATION']}/1"}
-            settings |= {"SESSION_ENGINE": "django.contrib.sessions.backends.cache", "SESSION_CACHE_ALIAS": "sessions"}
+            settings["GERAFT"] = machine.site
         return environment_for(self._tree) | {"PAGE_SITE": json.dumps(settings)}
 
     def _start_gunicorn(self, environment: dict[str, str]) -> int:
@@ -197,7 +202,7 @@ def report(mix: str, sites: dict[str, Site], given: argparse.Namespace) -> None:
     for name, rounds in turns.items():
         print(f"  {name:12}" + "".join(f"{statistics.median(one):13.1f}" for one in zip(*rounds, strict=True)))
     rates = {name: [turn[0] for turn in rounds] for name, rounds in turns.items()}
-    for other, name in product((POSTGRESQL, SQLITE, BASELINE), (GERAFT, BATCH_FILLS)):
+    for other, name in product((POSTGRESQL, SQLITE, BASELINE, OWN_SESSIONS), (GERAFT, BATCH_FILLS)):
         if name in rates and other in rates:
             print(f"  {f'rate of {name} to {other}':36}{format_ratio(rates[name], rates[other])}")
 
@@ -227,6 +232,8 @@ def main() -> None:
         trees = {BASELINE: given.baseline}
         sites = {name: Site(processes, name, given.folder / name, trees.get(name)) for name in names}
         print(f"{USERS} users, medians of {given.rounds} rounds; CPU time, entries and messages for each request")
+        for engine in dict.fromkeys(map(session_engine_of, names)):
+            print(f"SESSION_ENGINE {engine}:", ", ".join(name for name in names if session_engine_of(name) == engine))
         for mix in given.mixes:
             report(mix, sites, given)
     print(f"\nall pages were right; load average: {load_before:.2f} before, {os.getloadavg()[0]:.2f} after")
