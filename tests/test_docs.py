@@ -342,8 +342,8 @@ def test_raft_app_of_the_readme_reports_its_leader_and_keeps_its_state(tmp_path:
 
 def test_guide_for_moving_a_django_site_has_the_lines_of_the_readme() -> None:
     blocks = re.findall(r"```python\n.*?```", (DOCS / "move-a-django-site.md").read_text(), re.DOTALL)
-    assert len(blocks) == 2
-    assert [block for block in blocks if block not in (ROOT / "README.md").read_text()] == []
+    database, _, _, urls = blocks  # the README has the uploads and the cache of a new project
+    assert [block for block in (database, urls) if block not in (ROOT / "README.md").read_text()] == []
 
 
 @pytest.mark.slow
@@ -372,7 +372,7 @@ def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(tmp_
 
     run("-m", "django", "startproject", "shop", ".")
     with (tmp_path / "shop" / "settings.py").open("a") as settings:
-        settings.write(readme_code("# settings.py\n"))
+        settings.write(readme_code("# settings.py\nimport os\n"))
         settings.write(f"GERAFT['MEMBERS'] = 'n1={free_addresses(1)[0]}'\n")  # 7001 may belong to a real cluster
     run("manage.py", "migrate")
     code = "print(Permission.objects.filter(codename='add_user').count())"  # the shell imports all models
@@ -380,10 +380,17 @@ def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(tmp_
     assert sorted(path.name for path in tmp_path.iterdir()) == ["data", "manage.py", "shop"]  # no db.sqlite3
 
 
-@pytest.mark.parametrize("name", ["flask_site/notes.py", "django_site/settings.py"])
-def test_sites_of_the_readme_are_parts_of_the_examples(name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "mark"),
+    [
+        ("flask_site/notes.py", "# notes.py\n"),
+        ("django_site/settings.py", "INSTALLED_APPS"),
+        ("django_site/settings.py", "STORAGES"),
+    ],
+)
+def test_sites_of_the_readme_are_parts_of_the_examples(name: str, mark: str) -> None:
     """The examples are run by tests/integration/test_example_programs.py."""
     file = ROOT / "examples" / name
-    shown = readme_code(f"# {file.name}\n").partition("\nimport os\n")[2]
+    shown = readme_code(mark).removeprefix(f"# {file.name}\n").removeprefix("import os\n")
     example, part = ("\n".join(filter(None, code.splitlines())) for code in (file.read_text(), shown))
     assert len(part) > 100 and part in example

@@ -112,10 +112,10 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
 def write_project(release: Path) -> None:
     release.mkdir()
     subprocess.run([sys.executable, "-m", "django", "startproject", "shop", release], check=True, timeout=60)
-    blocks = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL))
+    blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     for name, own in {"settings.py": 'DEBUG = False\nALLOWED_HOSTS = ["*"]\n', "urls.py": PAGES}.items():
         with (release / "shop" / name).open("a") as file:
-            file.write(own + blocks[name])
+            file.write(own + "".join(code for place, code in blocks if place == name))
 
 
 @pytest.mark.linux

@@ -32,7 +32,9 @@ STORAGE = "geraft_django.storage.GeraftStorage"
 OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY", "BATCH_FILLS")
 """Options of a cache."""
 SESSIONS_IN_A_CACHE = "django.contrib.sessions.backends.cache"
-LOCAL_BACKENDS = ("locmem.LocMemCache", "filebased.FileBasedCache", "backends.file", "backends.sqlite3")
+SESSIONS_IN_THE_DATABASE = "django.contrib.sessions.backends.db"
+FILE_BACKENDS = ("filebased.FileBasedCache", "backends.file")
+LOCAL_BACKENDS = ("locmem.LocMemCache", *FILE_BACKENDS, "backends.sqlite3")
 """Endings of the names of Django's backends for caches, sessions and databases that keep their data on one machine."""
 
 
@@ -47,6 +49,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         *_directory(given.directory),
         *_variables(given),
         *_local_state(given),
+        *_local_sessions(given),
         *_caches(),
         *_databases(),
         *_sessions(),
@@ -168,11 +171,28 @@ def _local_state(given: SiteSettings) -> Iterator[CheckMessage]:
         if one.get("BACKEND", "").endswith(LOCAL_BACKENDS):
             hint = f'Set its BACKEND to "{BACKEND}".'
             yield Warning(f"each machine has its own content in the cache {alias!r}", hint=hint, id="geraft.W006")
-    default_engine = settings.DATABASES.get("default", {}).get("ENGINE", "")
-    place = default_engine if settings.SESSION_ENGINE.endswith("db") else settings.SESSION_ENGINE
-    if place.endswith(LOCAL_BACKENDS):
-        hint = 'Set SESSION_ENGINE = "geraft_django.sessions".'
-        yield Warning("each machine has its own sessions, so visitors are logged out", hint=hint, id="geraft.W007")
+
+
+def _local_sessions(given: SiteSettings) -> Iterator[CheckMessage]:
+    """Warn about sessions that stay on one machine. Files are reported on a single machine too, where a move begins."""
+    backend = settings.SESSION_ENGINE
+    if backend.endswith("db"):
+        backend = settings.DATABASES.get("default", {}).get("ENGINE", "")
+    elif backend == SESSIONS_IN_A_CACHE:
+        backend = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {}).get("BACKEND", "")
+    if backend.endswith(FILE_BACKENDS):
+        message = "sessions are kept in files, which geraft does not replicate, so other machines log visitors out"
+    elif given.has_several_members and backend.endswith(LOCAL_BACKENDS):
+        message = "each machine has its own sessions, so visitors are logged out"
+    else:
+        return
+    yield Warning(message, hint=_advice_for_sessions(), id="geraft.W007")
+
+
+def _advice_for_sessions() -> str:
+    """Name a session engine that replicates. Django's own comes first, because applications rely on its table."""
+    has_table = "default" in database_entries() and apps.is_installed("django.contrib.sessions")
+    return f'Set SESSION_ENGINE = "{SESSIONS_IN_THE_DATABASE if has_table else "geraft_django.sessions"}".'
 
 
 def _uploads() -> Iterator[CheckMessage]:
@@ -309,7 +329,7 @@ def _sessions() -> Iterator[CheckMessage]:
     if settings.SESSION_ENGINE == SESSIONS_IN_A_CACHE and settings.CACHES.get(alias, {}).get("BACKEND") == BACKEND:
         yield Warning(
             "sessions stand in a cache that drops the oldest items when it is full: visitors are logged out then",
-            hint='Say SESSION_ENGINE = "geraft_django.sessions".',
+            hint=_advice_for_sessions(),
             id="geraft.W001",
         )
 

@@ -133,6 +133,27 @@ def test_check_finds_a_session_engine_of_django_that_reads_stale(engine: str, co
 
 
 @pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
+@pytest.mark.parametrize(
+    ("engine", "database", "advised"),
+    [
+        ("file", "geraft_django.db", ["django.contrib.sessions.backends.db"]),
+        ("file", "django.db.backends.postgresql", ["geraft_django.sessions"]),
+        ("cache", "geraft_django.db", ["django.contrib.sessions.backends.db"]),
+        ("cached_db", "geraft_django.db", []),
+        ("db", "django.db.backends.sqlite3", []),
+    ],
+)
+def test_check_finds_sessions_in_files_on_one_machine(engine: str, database: str, advised: list[str]) -> None:
+    with override_settings(
+        DATABASES={"default": {"ENGINE": database}},
+        CACHES={"default": {"BACKEND": "django.core.cache.backends.filebased.FileBasedCache"}},
+        SESSION_ENGINE=f"django.contrib.sessions.backends.{engine}",
+    ):
+        found = [(one.id, one.hint) for one in run_checks(tags=["geraft"])]
+    assert found == [("geraft.W007", f'Set SESSION_ENGINE = "{one}".') for one in advised]
+
+
+@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
 @pytest.mark.parametrize("engine", ["geraft_django.db", "django.db.backends.sqlite3"])
 def test_check_warns_that_dbrestore_keeps_newer_rows(engine: str) -> None:
     pytest.importorskip("dbbackup", reason="django-dbbackup is optional")

@@ -298,7 +298,8 @@ def test_variables_complete_the_settings(monkeypatch: pytest.MonkeyPatch) -> Non
     ],
 )
 def test_checks_warn_about_what_does_not_suit_several_machines(changed: dict[str, Any], expected: str) -> None:
-    for members, warnings in ("n1=127.0.0.1:1", {expected} & {"geraft.W008"}), ("n1=127.0.0.1:1,n2=n2:2", {expected}):
+    on_one_machine = {expected} & {"geraft.W007", "geraft.W008"}
+    for members, warnings in ("n1=127.0.0.1:1", on_one_machine), ("n1=127.0.0.1:1,n2=n2:2", {expected}):
         with override_settings(GERAFT={**GOOD, "MEMBERS": members}, **changed):
             assert {one.id for one in run_checks(tags=["geraft"])} == warnings
 
