@@ -103,7 +103,7 @@ def test_real_cluster_gets_only_what_the_tests_ask_for(
 
 @pytest.fixture
 def test_environment() -> Iterator[None]:
-    """The state in which a test runner runs the site's tests. The directory in the settings can't hold a node."""
+    """The state in which a test runner runs the site's tests."""
     setup_test_environment()
     try:
         yield
