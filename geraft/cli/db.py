@@ -74,9 +74,12 @@ _name_option = click.option(
 )
 
 
-def _databases_of_site() -> SiteDatabases:
+def _databases_of_site(data_dir: Path | None) -> SiteDatabases:
+    """Return the databases of the command's site. They are unknown if --data-dir names another node than the site's."""
     call = current_site_call()
-    return (call and call.databases) or SiteDatabases()
+    if call is None or (data_dir is not None and data_dir.resolve() != Path(call.site.directory).resolve()):
+        return SiteDatabases()
+    return call.databases or SiteDatabases()
 
 
 def _node_options(verb: Verb) -> Verb:
@@ -145,9 +148,9 @@ def import_(
     _require_apsw()
     from geraft.db import import_file
 
-    is_name_certain = name is not None or _databases_of_site().is_clear
+    is_name_certain = name is not None or _databases_of_site(data_dir).is_clear
     if name is None:
-        name = _databases_of_site().choose("default", "--name")
+        name = _databases_of_site(data_dir).choose("default", "--name")
     with _opened(data_dir, factory, timeout_seconds, may_create=True) as store:
         if replaces and not is_name_certain:
             _confirm_replacement(store, name, timeout_seconds)
@@ -227,7 +230,7 @@ def export(
     from geraft.db import export_file
 
     if name is None:
-        name = _databases_of_site().choose("default", "--name")
+        name = _databases_of_site(data_dir).choose("default", "--name")
     if at is not None or source is not None:
         return _export_earlier(file, name, data_dir, force, at, source, key_file)
     consistency: Literal["linearizable", "stale"] = "stale" if stale else "linearizable"

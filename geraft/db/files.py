@@ -200,7 +200,9 @@ def _has_tables(connection: Connection) -> bool:
 
 def _check_empty(has_tables: bool, name: str) -> None:
     if has_tables:
-        raise Refused(f"the database {name!r} has tables: choose another name, or replace it (--replace, replace=True)")
+        raise Refused(
+            f"the database {name!r} has tables: choose another name (--name), or replace it (--replace, replace=True)"
+        )
 
 
 def check_target(path: str, overwrite: bool) -> None:

@@ -16,6 +16,7 @@ pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 pytest.importorskip("apsw", reason="make .venv/dev installs it")
 
 import click
+from django.conf import settings
 from django.core.files.base import ContentFile
 from django.core.management import CommandError, call_command
 from django.test import override_settings
@@ -23,7 +24,10 @@ from geraft_django import opened, store
 from geraft_django.storage import GeraftStorage
 
 import geraft.db
-from geraft.cli import main
+from geraft.admin.site_databases import SiteDatabases
+from geraft.cli import main, run_for_site
+from geraft.sites import Site
+from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
 pytestmark = [
@@ -104,6 +108,15 @@ def test_site_without_a_clear_database_has_to_name_it(file: str, databases: dict
         assert replaced() == []
         call_command("geraft", "db", "import", file, "--replace", "--name", "reports")
     assert replaced() == ["reports"]
+
+
+def test_name_of_the_site_applies_only_to_its_own_directory(file: str, tmp_path: Path) -> None:
+    running = settings.GERAFT["DIRECTORY"]
+    for directory, expected in (running, "blog"), (tmp_path / "n1", "default"):
+        site = Site(str(directory), Structures)
+        arguments = ["db", "export", f"{file}.{expected}", "--data-dir", str(running)]
+        run_for_site(site, arguments, databases=SiteDatabases("blog"), standalone_mode=False)
+        assert origin_in(sqlite3.connect(f"{file}.{expected}")) == expected
 
 
 def test_database_with_an_unreadable_schema_can_be_replaced(file: str, capsys: pytest.CaptureFixture[str]) -> None:
