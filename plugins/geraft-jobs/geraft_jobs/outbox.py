@@ -45,13 +45,21 @@ class Outbox:
         self.count += 1
 
 
+class ReportOutbox(Outbox):
+    """Collects the messages of the error handlers of a chord.
+
+    Celery does not raise the errors of these sends, so the owner can't repeat them. A worker therefore sends a message
+    separately if an outage prevents collecting it.
+    """
+
+
 outbox: ContextVar[Outbox | None] = ContextVar("outbox", default=None)
 """The outbox of this thread or greenlet, if it has one."""
 
 
 @contextmanager
-def collecting(box: Outbox) -> Iterator[None]:
-    """Collect the messages that this thread or greenlet publishes in the block."""
+def collecting(box: Outbox | None) -> Iterator[None]:
+    """Collect the messages that this thread or greenlet publishes in the block; with None, send them at once."""
     token = outbox.set(box)
     try:
         yield

@@ -27,7 +27,7 @@ from geraft.errors import CommandTooLarge, NothingHappened, OutcomeUnknown
 from geraft.structures import Structures
 from geraft.threads.forked_greenlets import daemon_thread
 from geraft_jobs.outages import UNLIMITED_SECONDS, as_caller, complete, is_behind, is_outage, is_worker, may_block
-from geraft_jobs.outbox import Outbox, Put, collecting, outbox, put_all
+from geraft_jobs.outbox import Outbox, Put, ReportOutbox, collecting, outbox, put_all
 from geraft_jobs.places import SCHEME
 from geraft_jobs.transport import CONNECT_SECONDS, MessageTooLarge, publishing
 
@@ -202,8 +202,8 @@ def _through_outages(app: Any, send: Callable[..., Any]) -> Callable[..., Any]:
         box = outbox.get()
         if not is_worker() or producer.connection.transport_cls != SCHEME or options.get("retry") is False:
             return send(producer, *args, **options)
-        if box is not None and not isinstance(box, GroupOutbox):  # the body of a chord, which repeats its last step
-            return collect_in(box, producer, *args, **options)
+        if box is not None and not isinstance(box, GroupOutbox | ReportOutbox):
+            return collect_in(box, producer, *args, **options)  # the body of a chord, which repeats its last step
         if not is_behind() and not may_block(ATTEMPT_SECONDS):
             complete(reach_cluster)
         if not is_behind():
