@@ -34,6 +34,8 @@ outages        how a worker waits for the cluster
 attempts       the time limits of a running task
 late_acks      delays a late acknowledgement until the writes of its task are stored
 results        GeraftBackend, the result backend
+chord_records  the records of a chord, and their lifetime
+chord_ending   sends the body of a chord, or reports its error
 places         the cluster that a URL names
 
 Other modules:

@@ -12,28 +12,28 @@ from contextvars import ContextVar
 from functools import cached_property, partial, wraps
 from math import inf
 from time import monotonic, sleep
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from celery import states
+from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from celery.canvas import maybe_signature
-from celery.exceptions import BackendError, BackendGetMetaError, BackendStoreError, ChordError, Reject, TimeoutError
-from celery.result import GroupResult, ResultSet, allow_join_result
+from celery.exceptions import BackendError, BackendGetMetaError, BackendStoreError, TimeoutError
+from celery.result import GroupResult, ResultSet
 from celery.utils.functional import _regen
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
 
 from geraft.calls.timeouts import name_limit
 from geraft.common.urls import without_secrets
-from geraft.errors import CommandTooLarge, ConfigError, FeatureLevelTooLow, NothingHappened, OutcomeUnknown
+from geraft.errors import CommandTooLarge, ConfigError, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Structures
-from geraft.structures.base.handle import call_store, checked_ttl
+from geraft.structures.base.handle import checked_ttl
 from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import DictChange, DictGuard
 from geraft_jobs import outages
-from geraft_jobs.outbox import Outbox, add_to, collecting, put_all
-from geraft_jobs.places import OPEN_SECONDS, SCHEME, Place, check_options, name_of, place_of, store_at
-from geraft_jobs.transport import place_of_client
+from geraft_jobs.chord_ending import ChordEnding, handled_ids
+from geraft_jobs.chord_records import ChordRecords, Part, PartKey, Progress
+from geraft_jobs.places import OPEN_SECONDS, Place, check_options, name_of, place_of, store_at
 from geraft_jobs.waiting import CALL_SECONDS_MIN, found_in
 
 log = get_logger(__name__)
@@ -52,6 +52,14 @@ _get_deadline: ContextVar[float | None] = ContextVar("get_deadline", default=Non
 """The deadline of the running get(); inf without a timeout. It also applies when Celery reads the results of parent
 tasks.
 """
+
+
+class _TaskState(NamedTuple):
+    """The state of a task as it is to be stored. store_alone: a function that stores it in a write of its own."""
+
+    key: bytes
+    value: Any
+    store_alone: Callable[[], None]
 
 
 class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -91,13 +99,13 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._last_state: tuple[bytes, Any] = b"", None
         """Key and value of the last state stored for a running task. The next write for that task uses the value as
         the expected value of its compare-and-set."""
-        self._chord_size: tuple[str, int] = "", 0
-        """Id and size of the chord for which this backend last stored the result of a header task."""
+        self._last_chord = "", Progress()
+        """Id and progress of the chord for which this backend last stored the result of a header task."""
         adapt_get(app.AsyncResult)
 
     @property
     def _chord_seconds(self) -> float | None:
-        """How long the results of a chord's header tasks are kept. Older releases of Celery lack the setting
+        """How long a chord waits for the next task of its header to end. Older releases of Celery lack the setting
         chord_expires."""
         return getattr(self, "chord_expires", self.expires) or None
 
@@ -154,12 +162,6 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Call step(), a function whose writes to the cluster are safe to repeat. Raises BackendStoreError."""
         with raising(BackendStoreError):
             outages.complete(step, OPEN_SECONDS + self._call_seconds, wait=wait)
-
-    def _write_once(self, step: Callable[[Structures], object]) -> None:
-        """Call step(store), whose write must not be repeated. Raises BackendStoreError."""
-        seconds = outages.UNLIMITED_SECONDS if outages.is_worker() else None
-        with raising(BackendStoreError):
-            outages.complete(lambda: step(self.store.with_options(timeout_seconds=seconds)))
 
     # Keys and values
 
@@ -232,7 +234,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 self._replace_state(key, self.encode(small), state)
 
         if is_chord_part:
-            self._write(self._chord_step(request, state, result, (key, value, store)))
+            self._write(self._chord_step(request, state, result, _TaskState(key, value, store)))
         else:
             # A task does not wait for its progress to be stored, as that would use up its time limit.
             self._write(store, wait=state in states.READY_STATES or state in states.EXCEPTION_STATES)
@@ -385,191 +387,125 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
         return iter(super().iter_native(result, timeout, interval, no_ack, on_message, look))
 
-    # Chords: each part is stored once, even if its task runs twice. The body is sent in one transaction with a mark.
+    # Chords: each part is stored once, even if its task runs twice.
 
-    @property
-    def _chords(self) -> Dict[str, Any]:
-        return self.store.dict(f"{self._name} chords")
+    def _chord(self, group: str) -> ChordRecords:
+        header = self._results, self.get_key_for_group(group), self.expires or None
+        return ChordRecords(self.store, self._name, group, self._chord_seconds, header)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        def step() -> None:
-            name = self._chords.name
-            forget_sent: DictChange = name, f"{group_id} sent", [], 0  # the same chord may be applied again
-            size: DictChange = name, f"{group_id} size", [chord_size], checked_ttl(self._chord_seconds)
-            call_store(self.store.dicts_change, [], [forget_sent, size])
-
-        self._write(step)
+        self._write(lambda: self._chord(group_id).set_size(chord_size))
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
-        self._write_once(lambda store: store.dict(self._chords.name).incr(f"{group_id} added"))
-        self._write(lambda: self._chords.expire(f"{group_id} added", self._chord_seconds))
+        seconds = outages.UNLIMITED_SECONDS if outages.is_worker() else None
+        with raising(BackendStoreError):
+            outages.complete(lambda: self._chord(group_id).count_added(seconds))
+        self._write(lambda: self._chord(group_id).keep_added())
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         """Store the nesting of the chord's header results, if the header contains groups."""
         if not isinstance(header_result_args[1], _regen):
             header = self.app.GroupResult(*header_result_args)
             if any(isinstance(one, GroupResult) for one in header.results):
-                header.save(backend=self)
+                encoded = self.encode({"result": header.as_tuple()})
+                self._write(lambda: self._chord(header.id).save_header(encoded))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
         if request.id and request.group:
             self._write(self._chord_step(request, state, self.encode_result(result, state)))
 
+    def _fail_chain(self, chain: Any, exc: Any, *args: Any, **kwargs: Any) -> None:
+        """Fail the rest of a chain, and resume the report of a chord's error if a process has died during it.
+
+        When a failed task ends a second time, Celery 5.7 does not return the part of its chain again. Celery 5.3 lacks
+        this method, and always returns the part.
+        """
+        super()._fail_chain(chain, exc, *args, **kwargs)
+
+        def resume(request: Any) -> None:
+            if self._chord(request.group).progress().reporter == request.id:
+                self.on_chord_part_return(request, states.FAILURE, exc)
+
+        for step in chain if isinstance(chain, list | tuple) else ():
+            options = step.get("options") or {}
+            if all(options.get(name) for name in ("chord", "task_id", "group_id")):
+                self._write(partial(resume, Context(options, id=options["task_id"], group=options["group_id"])))
+
+    def _call_task_errbacks(self, request: Any, exc: Any, traceback: Any) -> None:
+        """Call the error handlers of a task, unless an outage has interrupted a chord's report after they ran."""
+        handled = handled_ids.get()
+        if handled is not None:
+            if request.id in handled:
+                return
+            handled.add(request.id)
+        super()._call_task_errbacks(request, exc, traceback)
+
     def _chord_step(
-        self, request: Any, state: str, result: Any, with_state: tuple[bytes, Any, Callable[[], None]] | None = None
+        self, request: Any, state: str, result: Any, with_state: _TaskState | None = None
     ) -> Callable[[], None]:
         """Return a function that adds the result of one header task to its chord. The function is safe to call
         again.
 
-        After the last result of the header, the function also sends the chord's body.
+        After the last result of the header, the function also ends the chord.
 
         result: the result in the form that encode_result() returns.
-        with_state: the task's own state, to be stored in the same write. It is a tuple of the key, the value, and a
-        fallback function that stores the state separately.
+        with_state: the task's own state, to be stored in the same write if possible.
         """
-        group, encoded = request.group, self.encode(result)
-        place = float("inf") if request.group_index is None else request.group_index, request.id
-        callback = maybe_signature(request.chord, app=self.app)
-        was_sent: list[bool] = []
-
-        def add_alone(parts: Dict[Any, Any]) -> None:
-            if with_state is not None:
-                with_state[2]()
-            add = partial(parts.compare_and_set, place, Dict.ABSENT, ttl_seconds=self._chord_seconds)
-            try:
-                add([state, encoded])
-            except CommandTooLarge as error:
-                add([state, self.encode(self._cause_instead(result, state, error))])
+        key = inf if request.group_index is None else request.group_index, request.id
+        part, ending = [state, self.encode(result)], ChordEnding(self, request)
 
         def step() -> None:
-            parts: Dict[Any, Any] = self.store.dict(f"{self._name} chord {group}")
-            size = self._add_part_of_known_chord(group, parts, place, [state, encoded], with_state and with_state[:2])
-            if size is None:
-                add_alone(parts)
-            count = len(parts)
-            if size is not None and count < size:
+            records = self._chord(request.group)
+            try:
+                progress = self._add_part_in_one_write(records, key, part, with_state)
+            except CommandTooLarge:
+                progress = None
+            if progress is None:
+                if with_state is not None:
+                    with_state.store_alone()
+                try:
+                    progress = add_part_unless_present(records, key, part)
+                except CommandTooLarge as error:
+                    small = [state, self.encode(self._cause_instead(result, state, error))]
+                    progress = add_part_unless_present(records, key, small)
+            self._last_chord = records.group, progress
+            count = len(records.parts)
+            if progress.size is not None and count < progress.size and not progress.sent:
                 return
-            about = self._about_chord(group)
-            if "size" in about:
-                self._chord_size = group, about["size"]
-            if not about.get("sent"):  # else the task of this part ran again after the body was sent
-                if "size" not in about or count < about["size"] + about.get("added", 0):
-                    return
-                self._end_chord(group, parts, callback, was_sent)
-            self.store.delete(parts.name)
+            progress = records.progress()
+            if progress.sent:  # the task of this part ran again, or another worker was faster
+                records.delete_parts()
+            elif progress.size is not None and count >= progress.size + progress.added:
+                ending.run(records, progress.reporter)
 
         return step
 
-    def _add_part_of_known_chord(
-        self, group: str, parts: Dict[Any, Any], place: Any, part: Any, state: tuple[bytes, Any] | None
-    ) -> int | None:
-        """Store the result of a chord's header task and that task's state in one call. Return the size of the chord.
+    def _add_part_in_one_write(
+        self, records: ChordRecords, key: PartKey, part: Part, state: _TaskState | None
+    ) -> Progress | None:
+        """Store a part and the state of its task together, and return the chord's progress.
 
-        parts: the dict of the chord's header results.
-        place, part: the key and the value to add to that dict.
-        state: the key and the value of the task's state, if it is to be stored too.
-
-        This fast path works only if the previous header result that this backend stored belonged to the same chord, and
-        the chord's body has not been sent. Otherwise the method stores nothing and returns None.
+        Stores nothing and returns None if the chord or the task's state is not as this backend expects.
         """
-        known, size = self._chord_size
-        if known != group:
-            return None
-        chords, results = self._chords.name, self._results.name
-        guards: list[DictGuard] = [(chords, f"{group} sent", []), (chords, f"{group} size", [size])]
-        guards.append((parts.name, place, []))
-        changes: list[DictChange] = [(parts.name, place, [part], checked_ttl(self._chord_seconds))]
-        if state is not None:
-            key, value = state
-            expected = self._expected_at(key)
-            guards.append((results, key, [] if expected is Dict.ABSENT else [expected]))
-            changes.append((results, key, [value], checked_ttl(self.expires or None)))
-        try:
-            return size if call_store(self.store.dicts_change, guards, changes) else None
-        except CommandTooLarge:
-            return None
+        group, progress = self._last_chord
+        if group != records.group or progress.size is None or progress.sent:
+            progress = records.progress()
+        if state is None:
+            return records.add_part(progress, key, part)
+        name, expected = self._results.name, self._expected_at(state.key)
+        guard: DictGuard = name, state.key, [] if expected is Dict.ABSENT else [expected]
+        change: DictChange = name, state.key, [state.value], checked_ttl(self.expires or None)
+        return records.add_part(progress, key, part, [guard], [change])
 
-    def _end_chord(self, group: str, parts: Dict[Any, Any], callback: Any, was_sent: list[bool]) -> None:
-        """Send the body of a chord whose header is complete, or report the chord's error.
 
-        was_sent: the list that guards against sending twice; see _send_once.
-        """
-        stored = parts.copy()
-        try:
-            results = self._results_of(group, stored)
-            self._send_once(group, lambda: callback.delay(results), was_sent)
-        except Exception as error:  # Celery's own backends also count this as a failure of the body
-            if outages.is_outage(error) or isinstance(error, Reject):
-                raise
-            if self._about_chord(group).get("sent"):
-                log.info("chord %r has been sent by another worker: %s", group, error)
-                return
-            log.exception("chord %r failed", group)
-            failure = error if isinstance(error, ChordError) else ChordError(f"Callback error: {error!r}")
-            self._send_once(group, lambda: self.chord_error_from_stack(callback, failure), was_sent)
-
-    def _about_chord(self, group: str) -> dict[str, Any]:
-        """Return the stored fields "size", "added" and "sent" of the chord."""
-        found = self._chords.get_many([f"{group} {name}" for name in ("size", "added", "sent")])
-        return {key.rpartition(" ")[2]: value for key, value in found.items()}
-
-    def _results_of(self, group: str, parts: dict[Any, Any]) -> Any:
-        """Return the header results that are passed to the body of the chord. Raises ChordError if a header task has
-        failed."""
-        for (_, id), (state, encoded) in parts.items():
-            if state in states.PROPAGATE_STATES:
-                error = self.exception_to_python(self.decode(encoded))
-                raise ChordError(f"Dependency {id} raised {error!r}") from error
-        header = GroupResult.restore(group, backend=self)
-        if header is None:
-            return [self.decode(parts[key][1]) for key in sorted(parts)]
-        header.on_ready()
-        join = partial(header.join_native, timeout=self.app.conf.result_chord_join_timeout, propagate=True)
-        with allow_join_result():
-            try:
-                return join()
-            except TimeoutError:
-                outages.read(lambda: self._about_chord(group))  # an outage may have been the reason
-                return join()
-
-    def _send_once(self, group: str, send: Callable[[], object], was_sent: list[bool]) -> None:
-        """Send the body of the chord, or its error, unless that was done before.
-
-        If the broker is this cluster, one log entry stores the messages and marks the chord as sent. With another
-        broker, or below feature level 2, sending and marking are two steps. If a worker dies between them, the body is
-        sent again.
-
-        was_sent: an initially empty list. An item is appended after sending, so that a retry after an outage does not
-        send again.
-        """
-        client, store = self.app.connection_for_write(), self.store
-        key, seconds = f"{group} sent", self._chord_seconds
-
-        def under_lock(send: Callable[[], object]) -> None:
-            with store.lock(f"{self._name} chord lock {group}"):
-                if key not in self._chords:
-                    if not was_sent:
-                        send()
-                        was_sent.append(True)
-                    self._chords.set(key, True, ttl_seconds=seconds)
-
-        if client.transport_cls != SCHEME or place_of_client(client) != self.place:
-            under_lock(send)
-            return
-        held_back = Outbox(store_at(self.place))
-        with collecting(held_back):
-            send()
-
-        def change(transaction: Any) -> None:
-            chords = transaction.dict(self._chords.name)
-            if key not in chords:
-                chords.set(key, True, ttl_seconds=seconds)
-                add_to(transaction, held_back.puts)
-
-        try:
-            store.transact(change)
-        except FeatureLevelTooLow:
-            under_lock(lambda: self._write_once(lambda store: put_all(store, held_back.puts)))
+def add_part_unless_present(records: ChordRecords, key: PartKey, part: Part) -> Progress:
+    """Add the part, unless the chord already has it or has ended. Returns the chord's progress."""
+    while True:
+        progress = records.progress()
+        if progress.sent or key in records.parts:
+            return progress
+        if (added := records.add_part(progress, key, part)) is not None:
+            return added
 
 
 def call_seconds_of(options: Mapping[str, Any]) -> float:

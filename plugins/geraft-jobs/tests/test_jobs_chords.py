@@ -1,0 +1,317 @@
+"""Celery's chords on a cluster in memory: their error is reported once, and their records last while tasks end."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
+pytest.importorskip("celery")
+
+from celery import Celery, signals
+from celery.app.task import Context
+from celery.exceptions import BackendGetMetaError, ChordError, SoftTimeLimitExceeded
+from geraft_jobs import waiting
+from geraft_jobs.results import GeraftBackend
+from test_jobs_results import Counting, app_on, sent, solo_worker
+
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.errors import NoLeader
+from geraft.testing.cluster import wait_until
+
+pytestmark = pytest.mark.slow
+
+EXPIRES = 100
+
+
+class Killed(BaseException):
+    """Stands for the death of a process: Celery does not catch it."""
+
+
+class Site:
+    """An app with the chord "g". Its body has an error handler that Celery calls directly, and one that it sends."""
+
+    def __init__(self, level: int = FEATURE_LEVEL, other_broker: bool = False) -> None:
+        waiting._positions.clear()
+        self.cluster = Counting(feature_level=level)
+        self.broker = Counting() if other_broker else self.cluster
+        self.store = self.cluster.object()
+        self.app: Celery = app_on(self.cluster)
+        if other_broker:
+            self.app.conf.broker_transport_options = {"store": self.broker.object}
+        self.app.conf.update(result_expires=EXPIRES, result_chord_join_timeout=0.01)
+        self.errors: list[Exception] = []
+        self.in_handler: Callable[[], object] = lambda: None
+
+        @self.app.task(name="called", shared=False)
+        def called(request: Any, error: Exception, traceback: Any) -> None:
+            self.errors.append(error)
+            self.in_handler()
+
+        self.body = self.app.signature("body", task_id="body")
+        self.body.link_error(called.s())
+        self.body.link_error(self.app.signature("queued", queue="handlers"))
+
+    def request(self, number: int) -> Context:
+        return Context(id=f"t{number}", group="g", group_index=number, chord=self.body, ignore_result=False)
+
+    def new_backend(self) -> GeraftBackend:
+        """Return the backend of another worker process."""
+        return GeraftBackend(self.app, "geraft:///x")
+
+    def end(self, number: int, result: object = None, backend: GeraftBackend | None = None) -> None:
+        """End a task of the header with this result or error; by default with its number."""
+        backend = backend or self.app.backend
+        if isinstance(result, Exception):
+            backend.mark_as_failure(f"t{number}", result, request=self.request(number))
+        else:
+            backend.mark_as_done(f"t{number}", number if result is None else result, self.request(number))
+
+    def nest(self, count: int) -> None:
+        """Give the header this many tasks, all but the first in a group."""
+        first, *others = (self.app.AsyncResult(f"t{number}") for number in range(count))
+        self.app.backend.apply_chord(("g", [first, self.app.GroupResult("inner", others)]), self.body)
+        self.app.backend.set_chord_size("g", count)
+
+    def reports(self) -> tuple[int, int, str]:
+        """Return how often each handler was called or sent, and the state of the body."""
+        return len(self.errors), len(sent(self.broker, "kombu queue handlers")), self.app.AsyncResult("body").state
+
+    def records(self) -> list[str]:
+        return list(self.store.names("celery "))
+
+
+@pytest.fixture(params=[{}, {"level": 1}, {"other_broker": True}], ids=["usual", "level 1", "other broker"])
+def site(request: pytest.FixtureRequest) -> Iterator[Site]:
+    def keep_logging(**_: Any) -> None:
+        """With a receiver of this signal, a worker leaves the root logger of later tests as it is."""
+
+    signals.setup_logging.connect(keep_logging)
+    site = Site(**request.param)
+    with site.app:
+        yield site
+    signals.setup_logging.disconnect(keep_logging)
+
+
+# Errors
+
+
+@pytest.mark.parametrize("cause", ["failed task", "failed task of a nested header", "body too large"])
+@pytest.mark.parametrize("seconds", [0, 60], ids=["fast", "longer than a lease"])
+def test_handlers_run_once_if_two_workers_find_the_header_complete(site: Site, cause: str, seconds: float) -> None:
+    site.nest(2) if "nested" in cause else site.app.backend.set_chord_size("g", 2)
+    if cause == "body too large":
+        site.body.kwargs["ballast"] = "x" * 60_000
+        site.broker.command_bytes_max = 50_000
+
+    def end_other_task_again() -> None:
+        site.in_handler = lambda: None
+        site.cluster.pass_time(seconds)
+        other_worker = threading.Thread(target=site.end, args=[0, None, site.new_backend()], daemon=True)
+        other_worker.start()
+        other_worker.join(60)
+        has_waited.append(other_worker.is_alive())
+
+    has_waited: list[bool] = []
+    site.in_handler = end_other_task_again
+    site.end(0)
+    site.end(1, None if cause == "body too large" else KeyError())
+    assert (site.reports(), has_waited, sent(site.broker)) == ((1, 1, "FAILURE"), [False], [])
+    assert "celery chord g" not in site.records()
+
+
+def test_second_delivery_of_the_reporting_task_waits_for_the_report(site: Site) -> None:
+    with ThreadPoolExecutor() as threads:
+
+        def deliver_again() -> None:
+            site.in_handler = lambda: None
+            second.append(threads.submit(site.end, 0, KeyError(), site.new_backend()))
+            waiters = site.store.claim_waiting
+            wait_until("it waits", lambda: second[0].done() or waiters("lock", "celery chord lock g"), 60)
+
+        second: list[Any] = []
+        site.in_handler = deliver_again
+        site.app.backend.set_chord_size("g", 1)
+        site.end(0, KeyError())
+        second[0].result(60)
+    assert site.reports() == (1, 1, "FAILURE")
+
+
+@pytest.mark.parametrize("fails", ["task of the header", "earlier task of its chain"])
+def test_error_is_reported_again_after_the_death_of_its_worker(site: Site, fails: str) -> None:
+    def fail() -> None:
+        last = site.app.signature("work", task_id="t0", group_id="g", group_index=0, chord=site.body)
+        request = site.request(0) if fails == "task of the header" else Context(id="earlier", chain=[last])
+        site.new_backend().mark_as_failure(request.id, KeyError(), request=request)
+
+    def die() -> None:
+        site.in_handler = lambda: None
+        raise Killed
+
+    site.in_handler = die
+    site.app.backend.set_chord_size("g", 1)
+    with pytest.raises(Killed):
+        fail()
+    for _ in range(2):
+        fail()
+    assert site.reports() == (2, 1, "FAILURE")
+
+
+def test_handlers_run_once_if_celery_raises_after_them(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        GeraftBackend, "fail_from_current_stack", None
+    )  # Celery 5.3 raises there if the body is a chain
+    site.app.backend.set_chord_size("g", 1)
+    for _ in range(2):
+        site.end(0, KeyError())
+    assert site.reports() == (1, 1, "PENDING")
+
+
+def run_failing_header(site: Site, meanwhile: Callable[[], object] = lambda: None) -> None:
+    """Let a worker run a header of one failing task, and wait until the chord has ended."""
+    has_ended = threading.Event()
+
+    @site.app.task(name="fail", shared=False, after_return=lambda *_: has_ended.set())
+    def fail() -> None:
+        raise KeyError
+
+    site.app.backend.set_chord_size("g", 1)
+    fail.apply_async(chord=site.body, group_id="g", group_index=0)
+    with solo_worker(site.app):
+        meanwhile()
+        assert has_ended.wait(60)
+
+
+def test_handlers_run_once_through_an_outage(site: Site) -> None:
+    def begin_outage() -> None:
+        site.in_handler = lambda: None
+        site.cluster.unreachable, site.cluster.writes = NoLeader("away"), 0
+
+    def end_outage() -> None:
+        wait_until("the worker repeats a write", lambda: site.cluster.unreachable and site.cluster.writes > 5, 60)
+        site.cluster.unreachable = None
+
+    site.in_handler = begin_outage
+    run_failing_header(site, end_outage)
+    assert site.reports() == (1, 1, "FAILURE")
+    assert isinstance(site.app.AsyncResult("body").result, ChordError)
+
+
+@pytest.mark.parametrize("error", [BackendGetMetaError, SoftTimeLimitExceeded])
+def test_handlers_run_once_if_the_report_is_interrupted(
+    site: Site, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    def give_up(*_: object, **__: object) -> None:
+        monkeypatch.undo()
+        raise error from NoLeader("away")
+
+    monkeypatch.setattr(GeraftBackend, "fail_from_current_stack", give_up)
+    run_failing_header(site)
+    assert site.reports() == (1, 1, "FAILURE")
+
+
+def test_error_of_a_chord_is_that_of_the_first_task_in_the_header(site: Site) -> None:
+    site.app.backend.set_chord_size("g", 2)
+    site.end(1, ValueError())
+    site.end(0, KeyError())
+    assert [str(error) for error in site.errors] == ["Dependency t0 raised KeyError()"]
+
+
+def test_chord_may_be_applied_again_after_an_error(site: Site) -> None:
+    site.app.backend.set_chord_size("g", 1)
+    site.app.backend.add_to_chord("g", None)
+    site.end(0, KeyError())
+    site.end(1)
+    site.app.backend.set_chord_size("g", 1)
+    site.end(0)
+    assert (len(site.errors), sent(site.broker)) == (1, ["([0],)"])
+
+
+# Lifetimes
+
+
+@pytest.mark.parametrize("gap", [0.3, 0.99])
+@pytest.mark.parametrize("header", ["flat", "nested", "added to", "size comes late"])
+def test_chord_ends_as_long_as_its_tasks_keep_ending(site: Site, header: str, gap: float) -> None:
+    backends, count = [site.new_backend(), site.new_backend()], 30
+    if header == "nested":
+        site.nest(count)
+    elif header != "size comes late":
+        site.app.backend.set_chord_size("g", count - 2 * (header == "added to"))
+    for number in range(count):
+        site.cluster.pass_time(gap * EXPIRES)
+        if header == "added to" and number in (0, 9):
+            site.app.backend.add_to_chord("g", None)
+        if header == "size comes late" and number == 9:
+            site.app.backend.set_chord_size("g", count)
+        site.end(number, backend=backends[number % 2])
+    expected = [0, list(range(1, count))] if header == "nested" else list(range(count))
+    assert sent(site.broker) == [f"({expected},)"]
+
+
+def test_long_chord_reports_an_early_failure(site: Site) -> None:
+    site.app.backend.set_chord_size("g", 10)
+    for number in range(10):
+        site.end(number, None if number else KeyError())
+        site.cluster.pass_time(0.9 * EXPIRES)
+    assert site.reports() == (1, 1, "FAILURE")
+
+
+def test_chord_that_release_0_7_has_begun_is_prolonged(site: Site) -> None:
+    site.store.dict("celery chords").set("g size", 10, ttl_seconds=EXPIRES)
+    site.store.dict("celery chord g").set((0, "t0"), ["SUCCESS", "0"], ttl_seconds=EXPIRES)
+    for number in range(1, 10):
+        site.cluster.pass_time(0.9 * EXPIRES)
+        site.end(number)
+    assert sent(site.broker) == [f"({list(range(10))},)"]
+
+
+@pytest.mark.parametrize("ended", [1, 2, 8, 20])
+def test_records_of_an_abandoned_chord_expire(site: Site, ended: int) -> None:
+    site.nest(30)
+    site.app.backend.add_to_chord("g", None)
+    for number in range(ended):
+        site.cluster.pass_time(0.9 * EXPIRES)
+        site.end(number)
+    site.cluster.pass_time(2 * EXPIRES + ended * 0.9 * EXPIRES)
+    assert site.records() == []
+
+
+def test_records_never_expire_without_result_expires(site: Site) -> None:
+    site.app.conf.result_expires = None
+    site.nest(3)
+    for number in range(3):
+        site.cluster.pass_time(10**8)
+        site.end(number)
+    assert sent(site.broker) == ["([0, [1, 2]],)"]
+
+
+def test_cost_of_a_long_chord_grows_like_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    def bytes_per_task(count: int) -> float:
+        site, sizes = Site(), []
+        apply = site.cluster.apply
+        monkeypatch.setattr(site.cluster, "apply", lambda command, *_: (sizes.append(len(command)), apply(command))[1])
+        site.app.backend.set_chord_size("g", count)
+        for number in range(count):
+            site.cluster.pass_time(0.9 * EXPIRES)
+            site.end(number)
+        assert len(sent(site.cluster)) == 1
+        return sum(sizes) / count
+
+    assert bytes_per_task(1000) < 1.2 * bytes_per_task(100)
+
+
+def test_short_chord_takes_one_entry_for_each_task_and_three_more() -> None:
+    site = Site()
+    site.app.send_task("work")  # declares the queue
+
+    def run() -> None:
+        site.app.backend.set_chord_size("g", 10)
+        for number in range(10):
+            site.end(number, backend=site.new_backend())
+
+    assert site.cluster.calls_of(run)[0] == 13
