@@ -131,12 +131,13 @@ class Generator:
         inner = ["task", "task", "task", "chain", "group", "chord"]
         # Celery 5.3 raises an internal error if a chord fails whose body is a chain. Its effects depend on which task
         # of the header has ended last. The members of a chain that follow a group or a chord become such a body too.
-        leading = ["task"] if IS_OLD_CELERY else inner
+        # If a chain in a header ends with a group or a chord, that release may hang on Redis, or pass None as a result.
+        in_sequence = ["task"] if IS_OLD_CELERY else inner
         if kind != "task":
-            kinds_of_members = [leading if kind == "chain" else inner] * self._random.randint(0, 2) + [inner]
-            shape["members"] = [self._shape(depth - 1, one) for one in kinds_of_members]
+            count = self._random.randint(1, 3)
+            shape["members"] = [self._shape(depth - 1, in_sequence if kind == "chain" else inner) for _ in range(count)]
         if kind == "chord":
-            shape["body"] = self._shape(depth - 1, leading)
+            shape["body"] = self._shape(depth - 1, in_sequence)
         if self._happens(0.15):
             shape["link"] = self._task(0)
         if self._happens(0.7 if kind == "chord" else 0.2):
