@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any, TypeVar, overload
 
 import django
@@ -99,9 +100,12 @@ def opened_site() -> OpenedSite:
 
 def site_of_caches() -> OpenedSite:
     """Return the OpenedSite for caches and sessions. During tests its store is in memory, also without the mixin."""
-    if not _in_tests and during_tests.are_caches_in_memory():
+    if _in_tests:
+        return opened_site()
+    # Each call of a cache passes here, and the lookup of the module is faster than the whole check.
+    if "django.test.utils" in sys.modules and during_tests.are_caches_in_memory():
         return _site_over("caches of tests", during_tests.store_in_memory.get())
-    return opened_site()
+    return _site_over("store", _opened.get())
 
 
 def _site_over(purpose: str, held: Any) -> OpenedSite:
