@@ -69,9 +69,14 @@ def db() -> None:
 _name_option = click.option(
     "--name",
     type=TextParam(),
-    default=None,
-    help="Name of the database.  [default: the site's database under `manage.py` and `flask`, or else `default`]",
+    default="default",
+    show_default=True,
+    help="Name of the database. Under `manage.py` and `flask`, the site's own database takes the place of the default.",
 )
+
+
+def _is_name_given() -> bool:
+    return click.get_current_context().get_parameter_source("name") is not click.core.ParameterSource.DEFAULT
 
 
 def _databases_of_site(data_dir: Path | None) -> SiteDatabases:
@@ -115,7 +120,7 @@ def _node_options(verb: Verb) -> Verb:
 @click.option("--rewrite-decimals", is_flag=True, help="Correct decimals that an older SQLite has rounded differently.")
 def import_(
     file: Path,
-    name: str | None,
+    name: str,
     data_dir: Path | None,
     factory: Callable[[], Any] | None,
     timeout_seconds: float,
@@ -148,9 +153,9 @@ def import_(
     _require_apsw()
     from geraft.db import import_file
 
-    is_name_certain = name is not None or _databases_of_site(data_dir).is_clear
-    if name is None:
-        name = _databases_of_site(data_dir).choose("default", "--name")
+    is_name_certain = _is_name_given() or _databases_of_site(data_dir).is_clear
+    if not _is_name_given():
+        name = _databases_of_site(data_dir).choose(name, "--name")
     with _opened(data_dir, factory, timeout_seconds, may_create=True) as store:
         if replaces and not is_name_certain:
             _confirm_replacement(store, name, timeout_seconds)
@@ -201,7 +206,7 @@ def _confirm_replacement(store: Any, name: str, timeout_seconds: float) -> None:
 @key_option
 def export(
     file: Path,
-    name: str | None,
+    name: str,
     data_dir: Path | None,
     factory: Callable[[], Any] | None,
     timeout_seconds: float,
@@ -229,8 +234,8 @@ def export(
     _require_apsw()
     from geraft.db import export_file
 
-    if name is None:
-        name = _databases_of_site(data_dir).choose("default", "--name")
+    if not _is_name_given():
+        name = _databases_of_site(data_dir).choose(name, "--name")
     if at is not None or source is not None:
         return _export_earlier(file, name, data_dir, force, at, source, key_file)
     consistency: Literal["linearizable", "stale"] = "stale" if stale else "linearizable"
