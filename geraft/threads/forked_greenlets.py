@@ -60,9 +60,11 @@ def call_in_this_process(run: Callable[..., T], *args: Any) -> T:
 
     This does not apply to a main greenlet, without which the child could not exit.
     """
-    current = getcurrent()
-    if current.parent is None or current in _bound:
+    # No variable may hold a main greenlet. An exception can keep this frame alive beyond the end of the thread, when
+    # greenlet takes that reference for a leak and frees the object. The next garbage collection would crash.
+    if getcurrent().parent is None or getcurrent() in _bound:
         return run(*args)
+    current = getcurrent()
     try:
         _bound[current] = native_ident()
         return run(*args)

@@ -296,3 +296,30 @@ os._exit(0)
 )
 def test_child_parks_a_greenlet_that_has_never_been_traced_and_keeps_the_users_tracers(start_tracing: str) -> None:
     assert run(TRACERS_BEFORE_THE_FORK.format(start_tracing=start_tracing)) == ["applier in the parent"]
+
+
+KEPT_EXCEPTION = """
+import threading, weakref
+from greenlet import getcurrent
+from geraft.threads.forked_greenlets import call_in_this_process
+
+def work():
+    kept.append(weakref.ref(getcurrent()))
+    try:
+        call_in_this_process(int, "no number")
+    except ValueError as error:
+        kept.append(error)
+
+kept = []
+thread = threading.Thread(target=work)
+thread.start()
+thread.join()
+main_greenlet, error = kept
+frame = error.__traceback__.tb_next.tb_frame
+print(any(one is main_greenlet() for one in frame.f_locals.values()))
+"""
+
+
+def test_exception_of_a_call_does_not_refer_to_the_main_greenlet_of_its_thread() -> None:
+    """At the end of a thread, greenlet frees that object if the garbage collector shows no reference to it."""
+    assert subprocess.check_output([sys.executable, "-c", KEPT_EXCEPTION], text=True, timeout=120) == "False\n"
