@@ -83,9 +83,12 @@ def note_failure(request: Any, **_: Any) -> None:
 
     Also report a task that calls sys.exit() as a lost process, as Celery itself does from 5.7 on. Earlier releases
     expect that from billiard, which reports the SystemExit since 4.3. They would neither repeat the task nor fail it.
+
+    If the process of a chord's header task is lost, geraft's result backend first finishes what that process has left.
     """
     converts_exit = sys.modules["celery"].VERSION[:2] < (5, 7)
-    if not request.task.acks_late and not converts_exit:
+    is_chord_part = bool(request.chord) and hasattr(request.task.backend, "_resume_lost_success")
+    if not request.task.acks_late and not converts_exit and not is_chord_part:
         return
     message, on_failure = request.message, weakref.WeakMethod(request.on_failure)
 
@@ -97,7 +100,10 @@ def note_failure(request: Any, **_: Any) -> None:
             message.failure = info.type.__name__
         elif isinstance(error.reason, reject):  # Task.retry wraps an error of its sending in Reject(requeue=False)
             error.requeue = error.reason.requeue
-        method = on_failure()
+        method, lost = on_failure(), sys.modules["celery.exceptions"].WorkerLostError
+        if method and is_chord_part and issubclass(info.type, lost | SystemExit | KeyboardInterrupt):
+            failed = method.__self__
+            failed.task.backend._resume_lost_success(failed._context)
         return method and method(info, *args, **kwargs)
 
     request.on_failure = noting

@@ -51,15 +51,19 @@ class ChordEnding:
         self._handled_ids: set[str] = set()
         self._report_outbox = ReportOutbox()
 
-    def run(self, records: ChordRecords, reporter: str | None) -> None:
+    def run(self, records: ChordRecords, reporter: str | None, count: int) -> None:
         """End the chord, unless another task does. After an outage, a further call repeats nothing that was done.
 
         reporter: the chord's reporter, if it has one.
+        count: the number of parts of the complete header.
         """
         if reporter not in (None, self._task_id):
             return
+        parts = [(id, part) for (_, id), part in sorted(records.parts.items())]
+        if len(parts) < count:  # another task has ended the chord meanwhile
+            return
         try:
-            results = self._results(records)
+            results = self._results(records, parts)
             if reporter is not None:  # the handlers may have run, so the body must not run as well
                 raise self._error or ChordError("Callback error: a worker was lost while it reported the cause")
             has_ended = self._send_body(records, results)
@@ -74,9 +78,8 @@ class ChordEnding:
 
     # The results of the header
 
-    def _results(self, records: ChordRecords) -> list[Any]:
+    def _results(self, records: ChordRecords, parts: list[tuple[str, Part]]) -> list[Any]:
         """Return the argument of the body. Raises ChordError if a header task has failed."""
-        parts = [(id, part) for (_, id), part in sorted(records.parts.items())]
         header = GroupResult.restore(records.group, backend=self._backend)
         if header is None:
             return [self._value(id, part) for id, part in parts]

@@ -127,8 +127,9 @@ class ChordRecords:
             progress = progress._replace(reserve=reserve, fresh=reserve)
         lifetime = self._lifetime(progress.fresh)
         changes.append((self.parts.name, key, [part], checked_ttl(lifetime)))
-        if progress.size is not None:  # it may have been set after the records were last prolonged
-            changes.append(self._change("size", progress.size, lifetime))
+        if progress.size is not None:
+            # The size must expire first. Without `added` and the early parts, the rest could look complete.
+            changes.append(self._change("size", progress.size, self._seconds))
         return progress if call_store(self.store.dicts_change, guards, changes) else None
 
     # The end

@@ -426,10 +426,26 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if self._chord(request.group).progress().reporter == request.id:
                 self.on_chord_part_return(request, states.FAILURE, exc)
 
-        for step in chain if isinstance(chain, list | tuple) else ():
+        for step in with_bodies(chain if isinstance(chain, list | tuple) else ()):
             options = step.get("options") or {}
             if all(options.get(name) for name in ("chord", "task_id", "group_id")):
                 self._write(partial(resume, Context(options, id=options["task_id"], group=options["group_id"])))
+
+    def _resume_lost_success(self, request: Any) -> None:
+        """Finish the work of a chord's header task whose process has died after it stored its success.
+
+        Celery 5.7 takes such a task as complete, although it may have been about to end the chord.
+        """
+
+        def resume() -> None:
+            meta = self.get_task_meta(request.id, cache=False)
+            if meta["status"] == states.SUCCESS:
+                self.on_chord_part_return(request, states.SUCCESS, meta["result"])
+
+        try:
+            self._write(resume)
+        except Exception:  # the worker must still settle the task's message
+            log.exception("chord %r can't be resumed", request.group)
 
     def _call_task_errbacks(self, request: Any, exc: Any, traceback: Any) -> None:
         """Call the error handlers of a task, unless an outage has interrupted a chord's report after they ran."""
@@ -476,7 +492,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if progress.sent:  # the task of this part ran again, or another worker was faster
                 records.delete_parts()
             elif progress.size is not None and count >= progress.size + progress.added:
-                ending.run(records, progress.reporter)
+                ending.run(records, progress.reporter, progress.size + progress.added)
 
         return step
 
@@ -496,6 +512,14 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         guard: DictGuard = name, state.key, [] if expected is Dict.ABSENT else [expected]
         change: DictChange = name, state.key, [state.value], checked_ttl(self.expires or None)
         return records.add_part(progress, key, part, [guard], [change])
+
+
+def with_bodies(steps: Iterable[Any]) -> Iterator[Any]:
+    """Yield the signatures of a chain, and after each chord among them also its body."""
+    for step in steps:
+        yield step
+        if step.get("subtask_type") == "chord" and (body := (step.get("kwargs") or {}).get("body")):
+            yield from with_bodies([body])
 
 
 def add_part_unless_present(records: ChordRecords, key: PartKey, part: Part) -> Progress:

@@ -202,7 +202,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         message.ends_with_object = True  # `held` refers to it until it is acknowledged or returned
         try:
             payload: Payload = loads(message.value)
-            has_expired = payload.pop("ends_at", inf) < time()
+            has_expired = payload.pop("ends_at", inf) < time() and not is_expiring_task(payload)
             properties = payload["properties"]
             properties["delivery_tag"] = tag = self._next_delivery_tag()
             if message.attempt > 1 or payload.get("redelivered"):
@@ -649,6 +649,13 @@ def queue_settings(options: Mapping[str, Any]) -> tuple[float, int, str]:
     if order not in ORDERS:
         raise ConfigError(f"queue_order_strategy must be one of {', '.join(ORDERS)}, not {order!r}")
     return seconds, int(float(attempts)), order
+
+
+def is_expiring_task(message: Payload) -> bool:
+    """Return whether the message is a Celery task with `expires`. A worker must get it even after that time, because
+    the worker marks the task as revoked, and so ends its chord."""
+    headers = message.get("headers") or {}
+    return bool(headers.get("task") and headers.get("expires"))
 
 
 def with_expiry(message: Payload) -> Payload:

@@ -16,7 +16,7 @@ pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("celery")
 
 import geraft_jobs.celery  # noqa: F401  registers the transport
-from celery import Celery
+from celery import Celery, chord
 
 import geraft
 from geraft.structures import Structures
@@ -31,7 +31,7 @@ import geraft_jobs.celery
 from celery import Celery
 from celery.app.control import Control
 from celery.exceptions import Reject
-from celery.signals import task_received, worker_ready
+from celery.signals import before_task_publish, task_received, worker_ready
 
 class PatientControl(Control):
     def inspect(self, **options):
@@ -40,6 +40,8 @@ class PatientControl(Control):
 
 app = Celery("shop", broker="geraft://" + os.path.abspath("n1"), control=PatientControl)
 app.conf.broker_transport_options = {"attempts_max": 2}
+if Path("keeps results").exists():
+    app.conf.update(result_backend=app.conf.broker_url, worker_lost_wait=0.1)
 
 def note(word):
     with open("notes", "a") as file:
@@ -62,6 +64,24 @@ def hesitant():
     if Path("notes").read_text().count("hesitant") < 5:
         raise Reject(requeue=True)
 
+def die_once(word):
+    note(word)
+    if Path("notes").read_text().split().count(word) == 1:
+        os._exit(1)
+
+@app.task
+def refund(request, error, traceback):
+    die_once("refund")
+
+@app.task
+def fail():
+    raise KeyError
+
+@before_task_publish.connect
+def die_before_the_body(headers, **_):
+    if headers["id"] == "body":
+        die_once("sending")
+
 @worker_ready.connect
 def note_closing(sender, **_):
     close = sender.blueprint.on_close
@@ -78,6 +98,7 @@ class Shop:
         self.queue = store.queue("kombu queue celery")
         self.app = Celery("shop", broker="geraft://", set_as_current=False)
         self.app.conf.update(broker_transport_options={"store": store}, broker_connection_timeout=60)
+        self.app.conf.update(result_backend="geraft://", result_backend_transport_options={"store": store})
         self.workers: list[subprocess.Popen[bytes]] = []
         (folder / "shop.py").write_text(SITE)
         (folder / "notes").touch()
@@ -157,3 +178,30 @@ def test_lost_process_counts_as_an_attempt_and_reject_does_not(shop: Shop) -> No
     wait_until("one is done, and one is dead", lambda: shop.queue.sizes() == (0, 0, 0, 1), 120)
     assert (shop.notes().count("hesitant"), shop.notes().count("deadly")) == (5, 2)
     assert [letter.why for letter in shop.queue.dead_letters()] == ["WorkerLostError"]
+
+
+@pytest.mark.parametrize(
+    ("first", "expected", "state"),
+    [("shop.hesitant", ["sending", "sending", "body"], "SUCCESS"), ("shop.fail", ["refund", "refund"], "FAILURE")],
+    ids=["before the body", "in a handler"],
+)
+def test_chord_ends_if_the_process_of_its_last_task_dies_after_the_success(
+    shop: Shop, first: str, expected: list[str], state: str
+) -> None:
+    (shop.folder / "keeps results").touch()
+    (shop.folder / "notes").write_text("hesitant\n" * 5)  # so that this task succeeds at once
+    signature = shop.app.signature
+    body = signature("shop.work", ["body"], immutable=True, task_id="body").on_error(signature("shop.refund"))
+    result = chord([signature(first), signature("shop.work", ["last"])], body).delay()
+    shop.start("prefork@here", "-c", "1", "--without-mingle")
+    result.get(timeout=120, propagate=False)
+    assert (shop.notes()[shop.notes().index("last") + 1 :], result.state) == (expected, state)
+
+
+def test_task_that_expires_in_its_queue_is_revoked_and_fails_its_chord(shop: Shop) -> None:
+    (shop.folder / "keeps results").touch()
+    late = shop.app.signature("shop.work", ["late"], task_id="late", expires=0.001)
+    result = chord([late], shop.app.signature("shop.work")).delay()
+    shop.start("solo@here", "-P", "solo", "--without-mingle")
+    assert "TaskRevokedError" in str(result.get(timeout=120, propagate=False))
+    assert (shop.app.AsyncResult("late").state, shop.notes()) == ("REVOKED", ["solo@here"])

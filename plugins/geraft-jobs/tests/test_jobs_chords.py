@@ -12,10 +12,12 @@ import pytest
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("celery")
 
-from celery import Celery, signals
+from celery import Celery, chord, signals
 from celery.app.task import Context
+from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendGetMetaError, ChordError, SoftTimeLimitExceeded
 from geraft_jobs import waiting
+from geraft_jobs.chord_ending import ChordEnding
 from geraft_jobs.results import GeraftBackend
 from test_jobs_results import Counting, app_on, sent, solo_worker
 
@@ -141,10 +143,15 @@ def test_second_delivery_of_the_reporting_task_waits_for_the_report(site: Site) 
     assert site.reports() == (1, 1, "FAILURE")
 
 
-@pytest.mark.parametrize("fails", ["task of the header", "earlier task of its chain"])
+@pytest.mark.parametrize("fails", ["task of the header", "earlier task of its chain", "task before an inner chord"])
 def test_error_is_reported_again_after_the_death_of_its_worker(site: Site, fails: str) -> None:
+    if fails == "task before an inner chord" and not hasattr(KeyValueStoreBackend, "_fail_chain"):
+        pytest.skip("Celery 5.3 does not pass a failure on to the body of a later chord")
+
     def fail() -> None:
         last = site.app.signature("work", task_id="t0", group_id="g", group_index=0, chord=site.body)
+        if fails == "task before an inner chord":
+            last = chord([site.app.signature("work")], last, app=site.app)
         request = site.request(0) if fails == "task of the header" else Context(id="earlier", chain=[last])
         site.new_backend().mark_as_failure(request.id, KeyError(), request=request)
 
@@ -214,6 +221,23 @@ def test_handlers_run_once_if_the_report_is_interrupted(
     assert site.reports() == (1, 1, "FAILURE")
 
 
+@pytest.mark.parametrize("header", ["flat", "nested"])
+def test_task_does_nothing_if_the_chord_has_ended_before_it_reads_the_parts(
+    site: Site, monkeypatch: pytest.MonkeyPatch, header: str
+) -> None:
+    def let_other_task_end_first(*arguments: Any) -> None:
+        monkeypatch.undo()
+        site.end(0, backend=site.new_backend())
+        site.cluster.pass_time(2 * EXPIRES)  # the mark of the end expires, and so do the results
+        ChordEnding.run(*arguments)
+
+    site.nest(2) if header == "nested" else site.app.backend.set_chord_size("g", 2)
+    site.end(0)
+    monkeypatch.setattr(ChordEnding, "run", let_other_task_end_first)
+    site.end(1)
+    assert (len(sent(site.broker)), site.reports()) == (1, (0, 0, "PENDING"))
+
+
 def test_error_of_a_chord_is_that_of_the_first_task_in_the_header(site: Site) -> None:
     site.app.backend.set_chord_size("g", 2)
     site.end(1, ValueError())
@@ -251,6 +275,18 @@ def test_chord_ends_as_long_as_its_tasks_keep_ending(site: Site, header: str, ga
         site.end(number, backend=backends[number % 2])
     expected = [0, list(range(1, count))] if header == "nested" else list(range(count))
     assert sent(site.broker) == [f"({expected},)"]
+
+
+@pytest.mark.parametrize("pause", [tenths / 10 for tenths in range(9, 26, 2)])
+def test_body_never_gets_only_some_results_after_a_pause(pause: float) -> None:
+    site = Site()
+    site.app.backend.set_chord_size("g", 1)
+    for _ in range(2):
+        site.app.backend.add_to_chord("g", None)
+    for number, gap in enumerate([0, 0.4, pause]):
+        site.cluster.pass_time(gap * EXPIRES)
+        site.end(number)
+    assert sent(site.broker) == (["([0, 1, 2],)"] if pause < 1 else [])
 
 
 def test_long_chord_reports_an_early_failure(site: Site) -> None:
