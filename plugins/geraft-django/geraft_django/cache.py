@@ -22,8 +22,9 @@ from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.sites import read_setting
 from geraft_django import late
+from geraft_django.during_tests import site_of_caches
 from geraft_django.fills import batching_locations, is_session_key
-from geraft_django.opened import OpenedSite, site_of_caches
+from geraft_django.opened import OpenedSite
 from geraft_django.patterns import KeyPattern, escaped
 
 if TYPE_CHECKING:

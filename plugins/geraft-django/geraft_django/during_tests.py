@@ -11,7 +11,15 @@ from django.conf import Settings, UserSettingsHolder, settings
 
 from geraft.threads.late_imports import late_import
 from geraft.threads.per_process import PerProcess
-from geraft_django import conf
+from geraft_django import conf, opened
+
+
+def site_of_caches() -> opened.OpenedSite:
+    """Return the OpenedSite for caches and sessions. During tests its store is in memory, also without the mixin."""
+    # Each call of a cache passes here, and the lookup of the module is faster than the whole check.
+    if "django.test.utils" in sys.modules and not opened._in_tests and _are_caches_in_memory():
+        return _site_in_memory(_store_in_memory.get(), (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS))
+    return opened.opened_site()
 
 
 def are_tests_running() -> bool:
@@ -20,7 +28,7 @@ def are_tests_running() -> bool:
     return hasattr(state, "saved_data") and ("django.test.runner" in sys.modules or "pytest" in sys.modules)
 
 
-def are_caches_in_memory() -> bool:
+def _are_caches_in_memory() -> bool:
     """Return whether tests are running that have not asked for the real cluster."""
     return are_tests_running() and not conf.has_real_cache_in_tests() and not _has_test_replaced_geraft()
 
@@ -50,5 +58,17 @@ def _make_store() -> Any:
     return with_call_options(conf.read_settings(), cluster.object(), cluster, None)
 
 
-store_in_memory: PerProcess[Any] = PerProcess(_make_store)
+_store_in_memory: PerProcess[Any] = PerProcess(_make_store)
 """The object for caches and sessions during tests. Like Django's LocMemCache, it keeps its items between tests."""
+
+
+def _site_in_memory(store: Any, secret_keys: tuple[str, ...]) -> opened.OpenedSite:
+    """Return the OpenedSite of the store. A new one is created in a forked child, and if a test changes the keys."""
+    global _site
+    site = _site
+    if site is None or site.store is not store or site.secret_keys != secret_keys:
+        site = _site = opened.OpenedSite(store, secret_keys)
+    return site
+
+
+_site: opened.OpenedSite | None = None

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-import sys
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
 import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
@@ -14,7 +13,7 @@ import geraft
 from geraft.node.opener import mark_site_keys
 from geraft.threads.late_imports import late_import
 from geraft.web import SiteNames, Visits
-from geraft_django import conf, during_tests, late
+from geraft_django import conf, late
 from geraft_django.db import options
 from geraft_django.serving import has_served
 
@@ -70,13 +69,12 @@ def store(kind: type[Any] | None = None) -> Any:
     function where you need it, not while a module is imported. Raises ImproperlyConfigured, and the errors of
     geraft.open.
     """
-    return _checked(_in_tests[-1] if _in_tests else _opened.get(), late.Structures if kind is None else kind)
-
-
-def _checked(found: Any, kind: type[Any]) -> Any:
+    found = _in_tests[-1] if _in_tests else _opened.get()
+    if kind is None:
+        kind = late.Structures
     if not isinstance(found, kind):
         raise ImproperlyConfigured(f"GERAFT: the cluster holds a {type(found).__name__}, not a {kind.__name__}")
-    return found
+    return cast(Any, found)
 
 
 class OpenedSite:
@@ -95,29 +93,15 @@ def opened_site() -> OpenedSite:
 
     A new OpenedSite is created when the store or a secret key changes, for example in a forked child or a test.
     """
-    return _site_over("store", _in_tests[-1] if _in_tests else _opened.get())
-
-
-def site_of_caches() -> OpenedSite:
-    """Return the OpenedSite for caches and sessions. During tests its store is in memory, also without the mixin."""
-    if _in_tests:
-        return opened_site()
-    # Each call of a cache passes here, and the lookup of the module is faster than the whole check.
-    if "django.test.utils" in sys.modules and during_tests.are_caches_in_memory():
-        return _site_over("caches of tests", during_tests.store_in_memory.get())
-    return _site_over("store", _opened.get())
-
-
-def _site_over(purpose: str, held: Any) -> OpenedSite:
-    site = _sites.get(purpose)
+    global _site
+    site, held = _site, _in_tests[-1] if _in_tests else _opened.get()
     keys = (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
     if site is None or site.store is not held or site.secret_keys != keys:
-        site = _sites[purpose] = OpenedSite(_checked(held, late.Structures), keys)
+        site = _site = OpenedSite(store(), keys)
     return site
 
 
-_sites: dict[str, OpenedSite] = {}
-"""The latest OpenedSite for each purpose."""
+_site: OpenedSite | None = None
 
 
 def names_in(held: late.Structures) -> SiteNames:

@@ -184,7 +184,7 @@ def settings_of(monkeypatch: pytest.MonkeyPatch) -> Any:
         read = opened.conf.read_settings
         with monkeypatch.context() as patched:
             patched.setattr(opened.conf, "read_settings", lambda: read()._replace(**changes))
-            patched.setattr(opened, "_sites", {})
+            patched.setattr(opened, "_site", None)
             yield
 
     return site
