@@ -10,8 +10,9 @@ ROOT_URLCONF = "urls"
 TIME_ZONE = "UTC"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {"default": {}}
-INSTALLED_APPS = ["django.contrib.sessions", "shop"]
+INSTALLED_APPS = ["shop"]
 MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+SESSION_ENGINE = "geraft_django.sessions"  # it needs no table, so the first page works without `migrate`
 
 INSTALLED_APPS = [*INSTALLED_APPS, "geraft_django"]
 MIDDLEWARE = ["geraft_django.middleware.GeraftMiddleware", *MIDDLEWARE]
