@@ -107,6 +107,19 @@ def build(shape: Shape) -> Any:
     return signature
 
 
+def ends_with_group(shape: Shape) -> bool:
+    if shape["kind"] == "chord":
+        return ends_with_group(shape["body"])
+    return ends_with_group(shape["members"][-1]) if shape["kind"] == "chain" else shape["kind"] == "group"
+
+
+def begins_with_chord(shape: Shape) -> bool:
+    """Return whether the workflow begins with a chord. Celery turns a group at the start of a chain into one."""
+    if shape["kind"] == "chain":
+        return shape["members"][0]["kind"] == "group" or begins_with_chord(shape["members"][0])
+    return shape["kind"] == "chord"
+
+
 class Generator:
     """Generates one workflow. The names of its tasks and handlers begin with its number.
 
@@ -136,6 +149,13 @@ class Generator:
         if kind != "task":
             count = self._random.randint(1, 3)
             shape["members"] = [self._shape(depth - 1, in_sequence if kind == "chain" else inner) for _ in range(count)]
+        if kind == "chain":
+            # After a body that is a group, Celery starts a chord once for each task of that group, also on Redis. The
+            # runs share their task ids, so the stored results depend on which run ends last.
+            members = shape["members"]
+            for number in range(1, len(members)):
+                if ends_with_group(members[number - 1]) and begins_with_chord(members[number]):
+                    members[number] = self._task(0)
         if kind == "chord":
             shape["body"] = self._shape(depth - 1, in_sequence)
         if self._happens(0.15):
