@@ -134,6 +134,7 @@ def test_structures_report_their_names_and_other_methods_may_use_any_key() -> No
     read = keys_reader(to_raft_app(ObjectApp(Shop)))
     samples = {"guards": [["a", 1, []]], "changes": [["a", 1, [2], 0]], "claims": [["a", b"x", 1.0]], "prefix": "a"}
     samples |= {"puts": [["a", [1], 0, 0]], "finished": [["a", b"x"]], "wanted": [["a", [b"x"], 1.0, 0]]}
+    samples |= {"expiries": [["a", [], 1.0]]}
     for name, method in Structures._geraft_methods.items():
         arguments = ["a" if each == "name" else samples.get(each, 0) for each in method.parameters]
         keys = read(call(Shop, name, *arguments), method.noun == "command")
@@ -141,6 +142,8 @@ def test_structures_report_their_names_and_other_methods_may_use_any_key() -> No
         assert any(key.writes for key in keys) == (method.noun == "command"), name
     change = call(Shop, "dicts_change", [["a", 1, []]], [["b", 1, [2], 0]])
     assert read(change, True) == [Key("a"), Key("b", writes=True)]
+    expiry = call(Shop, "dicts_change_and_expire", [["a", 1, []]], [["b", 1, [2], 0]], [["c", [], 1.0]])
+    assert read(expiry, True) == [Key("a"), Key("b", writes=True), Key("c", writes=True)]
     parts = [["a", b"x"]], [["b", 1, []]], [["c", 1, [2], 0]], [["d", [1], 0, 0]], [["e", [b"x"], 1.0, 0]]
     exchange = read(call(Shop, "queues_exchange", *parts, 0), True)
     assert exchange == [Key("b"), *(Key(name, writes=True) for name in "acde")]

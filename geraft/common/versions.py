@@ -106,7 +106,16 @@ FEATURE_LEVELS = (
         6,
         6,
     ),
-    FeatureLevel(7, "0.8.0", ("the default state hash of an object covers its declared variables",), 7, 7),
+    FeatureLevel(
+        7,
+        "0.8.0",
+        (
+            "the default state hash of an object covers its declared variables",
+            "a dict may expire as a whole, so that one entry prolongs all records of a Celery chord",
+        ),
+        7,
+        7,
+    ),
 )
 """All feature levels. Any change in how entries are applied needs a new row. Released rows never change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number

@@ -26,6 +26,7 @@ ADDING_METHODS = frozenset(
         "dict_set_default",
         "dict_update",
         "dicts_change",
+        "dicts_change_and_expire",
         "list_insert",
         "list_replace",
         "queue_put",

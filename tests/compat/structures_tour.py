@@ -58,6 +58,8 @@ def use_dicts(store: Structures) -> None:
     store.transact(move)
     with suppress(FeatureLevelTooLow):
         store.transact(move_and_put)
+    with suppress(FeatureLevelTooLow):
+        store.dicts_change_and_expire([], [("brief", "key", [1], 0)], [("brief", [], 5), ("accounts", [2], 5)])
     store.flags("features").set("search", share=0.1, subjects=["ann"])
 
 

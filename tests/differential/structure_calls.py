@@ -138,6 +138,13 @@ class StructureCalls(ObjectCalls):
         ]
         return guards, self._with_valid_names(changes)
 
+    def dicts_change_and_expire(self) -> Arguments:
+        expiries = [
+            (self.name("dict"), [self.values.key()] if self._flag() else [], self._maybe_seconds())
+            for _ in range(self.random.randrange(3))
+        ]
+        return *self.dicts_change(), expiries
+
     def change_and_put(self) -> Arguments:
         guards, changes = self.dicts_change()
         puts = [self.queue_put()[:4] for _ in range(self.random.randrange(3))]

@@ -6,6 +6,7 @@ The attributes of a model are its state. Its methods have the names of the comma
 
 from __future__ import annotations
 
+import math
 import random
 from typing import Any, ClassVar
 
@@ -115,11 +116,62 @@ class DictModel(Model):
     def dict_clear(self, name: str) -> None:
         self.items, self.until = {}, {}
 
+    def seconds_left(self) -> dict[Any, float]:
+        return {key: until - self.now for key, until in self.until.items()}
+
     def see(self, store: Structures) -> None:
         held = store.dict("x")
         assert list(held.items()) == list(self.items.items())
-        left = {key: until - self.now for key, until in self.until.items()}
+        left = self.seconds_left()
         assert [held.ttl_seconds(key) for key in self.keys] == [approx(left.get(key)) for key in self.keys]
+
+
+class WholeDictModel(DictModel):
+    """A dict that may also expire as a whole."""
+
+    feature_level = 7
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.whole_until = math.inf
+
+    @staticmethod
+    def draw(rng: random.Random) -> Drawn:
+        if rng.random() < 0.8:
+            return DictModel.draw(rng)
+        key = rng.choice(DictModel.keys)
+        changes = rng.choice(([], [("x", key, [1], rng.choice(SECONDS))], [("x", key, [], 0)]))
+        expiries = [("x", rng.choice(([], [key], ["b"])), rng.choice(SECONDS)) for _ in range(2)]
+        return "dicts_change_and_expire", rng.choice(([], [("x", "a", [])])), changes, expiries
+
+    def expire(self) -> None:
+        super().expire()
+        if self.whole_until <= self.now or not self.items:
+            self.dict_clear("x")
+
+    def dict_pop(self, name: str, key: Any) -> list[Any]:
+        popped = super().dict_pop(name, key)
+        self.expire()
+        return popped
+
+    def dict_clear(self, name: str) -> None:
+        super().dict_clear(name)
+        self.whole_until = math.inf
+
+    def dicts_change_and_expire(self, guards: list[Any], changes: list[Any], expiries: list[Any]) -> bool:
+        if not self.dicts_change(guards, changes):
+            return False
+        for name, key, seconds in expiries:
+            if key:
+                self.dict_expire(name, key[0], seconds)
+            elif self.items:
+                self.until, self.whole_until = {}, self.now + (seconds or math.inf)
+        return True
+
+    def seconds_left(self) -> dict[Any, float]:
+        if self.whole_until == math.inf:
+            return super().seconds_left()
+        return {key: min(self.until.get(key, math.inf), self.whole_until) - self.now for key in self.items}
 
 
 class CacheModel(DictModel):

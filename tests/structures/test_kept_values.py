@@ -287,6 +287,7 @@ def any_command(chance: Random) -> bytes:
         ("dict_expire", name, key, seconds),
         ("dict_pop", name, key),
         ("dicts_change", [], [("x", key, [1], seconds), (name, key, [], 0)]),
+        ("dicts_change_and_expire", [], [("z", key, [1], 0)], [(name, chance.choice(([], [key])), seconds)]),
         ("set_add", name, [key]),
         *[("delete", name)] * 3,
     ]

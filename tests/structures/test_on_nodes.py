@@ -29,6 +29,7 @@ def story(store: Structures) -> None:
     store.dict_pop_last("d")
     store.dicts_change([("d", "a", [3])], [("d", "a", [4], 0), ("e", "z", [1], 7.0), ("d", "b", [], 0)])
     store.dicts_change([("d", "a", [])], [("d", "a", [5], 0)])
+    store.dicts_change_and_expire([], [("f", "y", [1], 1.0), ("f", "z", [2], 0)], [("f", [], 8.0), ("e", ["z"], 9.0)])
     store.cache_set("c", {"a": 1, "b": b"page", "c": 3}, 6.0)
     store.cache_add("c", "d", 4, 0, 3, 2)
     store.cache_add("c", "d", 5)

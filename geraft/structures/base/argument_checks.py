@@ -58,9 +58,11 @@ def check_arguments(structures: Mapping[str, Any], method: Method[..., Any], arg
 
 def _keys_of(command: str, given: dict[str, Any]) -> Iterable[tuple[str, Iterable[Any]]]:
     """Return the keys that a command looks up or adds, with the names of their structures."""
-    if command in ("dicts_change", "change_and_put", "queues_exchange"):
+    if command in ("dicts_change", "dicts_change_and_expire", "change_and_put", "queues_exchange"):
         for name, key, *_ in [*given["guards"], *given["changes"]]:
             yield name, [key]
+        for name, key, _ in given.get("expiries", ()):
+            yield name, key[:1]
         return
     for parameter in KEY_PARAMETERS | SET_VALUE_PARAMETERS if command.startswith("set_") else KEY_PARAMETERS:
         if parameter in given and not command.startswith("limiter_"):  # limiters store packed keys

@@ -11,7 +11,7 @@ from geraft.structures.base.own_code import is_built_in
 OF_CACHES = ("cache_set", "cache_add", "cache_fill", "cache_increase", "cache_expire", "cache_delete", "cache_clear")
 """Caches also hold the sessions and the rate limits of sites."""
 OF_COORDINATION = ("claim", "claims_renew", "claim_end", "limiter_take", "once_begin")
-CONDITIONAL = ("dicts_change", "change_and_put", "queue_put")
+CONDITIONAL = ("dicts_change", "dicts_change_and_expire", "change_and_put", "queue_put")
 """These commands refuse by a false result: after a conflict, or if the queue is full."""
 
 EXCEPTIONS = {

@@ -89,6 +89,9 @@ INTRODUCED: dict[int, dict[str, str]] = {
     6: {
         "cache_fill": "name fills maxsize cull_frequency",
     },
+    7: {
+        "dicts_change_and_expire": "guards changes expiries",
+    },
 }
 """For each level, the parameters that it adds to each command. A new command is listed with all its parameters."""
 

@@ -28,7 +28,7 @@ BY_KEY = frozenset(
     }
 )
 """Names of the methods that take keys as arguments, and return or store the values of these keys."""
-TRANSACTIONS = frozenset({"dicts_change", "change_and_put"})
+TRANSACTIONS = frozenset({"dicts_change", "dicts_change_and_expire", "change_and_put"})
 REORDERING = frozenset({"list_reverse", "list_sort", "list_replace"})
 FOLLOWED_POSITIONS_MAX = 64
 """Maximum number of list positions that are tracked for the items which a command of a subclass shares with a list.
@@ -213,4 +213,6 @@ def _with_copied_keys(given: dict[str, Any]) -> dict[str, Any]:
         given["items"] = {copy_argument(key): value for key, value in given["items"].items()}
     elif "changes" in given:
         given["changes"] = [(name, copy_argument(key), *rest) for name, key, *rest in given["changes"]]
+        if "expiries" in given:
+            given["expiries"] = copy_argument(given["expiries"])
     return given

@@ -301,6 +301,9 @@ class StructureState(ReplicatedObject):
                 case "dicts_change":
                     keys = [Key(guard[0]) for guard in given["guards"]]
                     keys += [Key(change[0], changes) for change in given["changes"]]
+                case "dicts_change_and_expire":
+                    keys = [Key(guard[0]) for guard in given["guards"]]
+                    keys += [Key(one[0], changes) for one in [*given["changes"], *given["expiries"]]]
                 case "change_and_put":
                     keys = [Key(guard[0]) for guard in given["guards"]]
                     keys += [Key(one[0], changes) for one in [*given["changes"], *given["puts"]]]

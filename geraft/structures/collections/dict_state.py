@@ -38,6 +38,11 @@ DictChange = tuple[str, Any, Sequence[Any], float]
 """One change of a dict: its name, the key, [value] to set the key or [] to delete it, and the time to live in seconds
 (0 for no limit).
 """
+DictExpiry = tuple[str, Sequence[Any], float]
+"""A new time to live: the name of a dict, [key] for one key or [] for the whole dict, and the seconds (0 for no limit).
+"""
+WHOLE_DICT = b"\xc1"
+"""The key in `deadlines` for the deadline of the whole dict. MessagePack begins no value with this byte."""
 
 
 @register_structure
@@ -68,6 +73,9 @@ class DictState(Collection):
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
         if not what:  # earlier versions stored empty ones
+            return
+        if what == WHOLE_DICT:
+            self.clear()
             return
         key = unpack(what)
         if key in self.items:
@@ -104,6 +112,10 @@ class DictState(Collection):
         self.record_change(key)
         return value
 
+    def clear(self) -> None:
+        for key in list(self.items):
+            self.remove(key)
+
     def record_change(self, key: Any) -> None:
         """Record a changed key for watches, and wake the watches.
 
@@ -126,7 +138,10 @@ class DictState(Collection):
     def deadline_of(self, key: Any) -> float:
         """Return the deadline of a key; infinity if it never expires, or does not exist."""
         what = self.expiring.get(key)
-        return math.inf if what is None else self.deadlines[what]
+        deadline = math.inf if what is None else self.deadlines[what]
+        if WHOLE_DICT in self.deadlines and key in self.items:
+            return min(deadline, self.deadlines[WHOLE_DICT])
+        return deadline
 
     def set_ttl(self, state: StructureState, name: str, key: Any, seconds: float) -> None:
         """Set the time to live of a key, in seconds from now; 0: no limit."""
@@ -145,6 +160,18 @@ class DictState(Collection):
         what = self.expiring.pop(key, None)
         if what is not None:
             self.deadlines.pop(what, None)
+
+    def set_whole_ttl(self, state: StructureState, name: str, seconds: float) -> None:
+        """Set the time to live of the whole dict; 0: no limit. Its present keys lose their own times to live.
+
+        A further call takes time only for the keys that have got their own time to live since this one.
+        """
+        for key in list(self.expiring):
+            self.remove_ttl(key)
+        if seconds:
+            state._set_deadline(name, WHOLE_DICT, seconds)
+        else:
+            self.deadlines.pop(WHOLE_DICT, None)
 
 
 class DictCommands(StructureState):
@@ -199,8 +226,7 @@ class DictCommands(StructureState):
     def dict_clear(self, name: str) -> None:
         held = self._find(DictState, name)
         if held is not None:
-            for key in list(held.items):
-                held.remove(key)
+            held.clear()
             self._drop_if_empty(name)
 
     @command
@@ -250,6 +276,27 @@ class DictCommands(StructureState):
             elif (held := self._find(DictState, name)) is not None and key in held.items:
                 held.remove(key)
                 self._drop_if_empty(name)
+        return True
+
+    @command
+    def dicts_change_and_expire(
+        self, guards: list[DictGuard], changes: list[DictChange], expiries: list[DictExpiry]
+    ) -> bool:
+        """Like dicts_change, but set the times to live in `expiries` after the changes. Missing dicts and keys are
+        skipped.
+
+        When the time to live of a whole dict ends, all its keys are deleted, also those that were added later.
+        """
+        for name, _, seconds in expiries:  # refuse invalid ones before the first change is applied
+            self._find(DictState, name)
+            check_seconds(seconds)
+        if not type(self).dicts_change.run(self, guards, changes):
+            return False
+        for name, key, seconds in expiries:
+            if key:
+                set_time_to_live(self, DictState, name, key[0], seconds)
+            elif (held := self._find(DictState, name)) is not None:
+                held.set_whole_ttl(self, name, seconds)
         return True
 
     def _are_alike(self, one: Any, other: Any) -> bool:
@@ -356,9 +403,9 @@ def set_time_to_live(state: StructureState, kind: type[DictState], name: str, ke
 def seconds_left(state: StructureState, kind: type[DictState], name: str, key: Any) -> float | None:
     """Return the seconds until the key expires; None if it never does, or does not exist."""
     held = state._find(kind, name)
-    if held is None or key not in held.expiring:
+    if held is None or (deadline := held.deadline_of(key)) == math.inf:
         return None
-    return max(held.deadlines[held.expiring[key]] - state._geraft_time_of(held), 0.0)
+    return max(deadline - state._geraft_time_of(held), 0.0)
 
 
 def add_numbers(value: Any, amount: Any) -> Any:

@@ -32,7 +32,7 @@ from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import DictChange, DictGuard
 from geraft_jobs import outages
 from geraft_jobs.chord_ending import ChordEnding, handled_ids
-from geraft_jobs.chord_records import ChordRecords, Part, PartKey, Progress
+from geraft_jobs.chord_records import ChordRecords, ChordWriter, Part, PartKey, Progress
 from geraft_jobs.places import OPEN_SECONDS, Place, check_options, name_of, place_of, store_at
 from geraft_jobs.waiting import CALL_SECONDS_MIN, found_in
 
@@ -101,6 +101,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         the expected value of its compare-and-set."""
         self._last_chord = "", Progress()
         """Id and progress of the chord for which this backend last stored the result of a header task."""
+        self._chord_writer = ChordWriter()
         adapt_get(app.AsyncResult)
 
     @property
@@ -391,7 +392,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _chord(self, group: str) -> ChordRecords:
         header = self._results, self.get_key_for_group(group), self.expires or None
-        return ChordRecords(self.store, self._name, group, self._chord_seconds, header)
+        return ChordRecords(self.store, self._chord_writer, self._name, group, self._chord_seconds, header)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._write(lambda: self._chord(group_id).set_size(chord_size))
@@ -507,11 +508,11 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         if group != records.group or progress.size is None or progress.sent:
             progress = records.progress()
         if state is None:
-            return records.add_part(progress, key, part)
+            return progress if records.add_part(progress, key, part) else None
         name, expected = self._results.name, self._expected_at(state.key)
         guard: DictGuard = name, state.key, [] if expected is Dict.ABSENT else [expected]
         change: DictChange = name, state.key, [state.value], checked_ttl(self.expires or None)
-        return records.add_part(progress, key, part, [guard], [change])
+        return progress if records.add_part(progress, key, part, [guard], [change]) else None
 
 
 def with_bodies(steps: Iterable[Any]) -> Iterator[Any]:
@@ -526,10 +527,8 @@ def add_part_unless_present(records: ChordRecords, key: PartKey, part: Part) -> 
     """Add the part, unless the chord already has it or has ended. Returns the chord's progress."""
     while True:
         progress = records.progress()
-        if progress.sent or key in records.parts:
+        if progress.sent or key in records.parts or records.add_part(progress, key, part):
             return progress
-        if (added := records.add_part(progress, key, part)) is not None:
-            return added
 
 
 def call_seconds_of(options: Mapping[str, Any]) -> float:

@@ -16,7 +16,7 @@ from celery import Celery, chord, signals
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendGetMetaError, ChordError, SoftTimeLimitExceeded
-from geraft_jobs import waiting
+from geraft_jobs import chord_records, waiting
 from geraft_jobs.chord_ending import ChordEnding
 from geraft_jobs.results import GeraftBackend
 from test_jobs_results import Counting, app_on, sent, solo_worker
@@ -87,13 +87,18 @@ class Site:
         return list(self.store.names("celery "))
 
 
-@pytest.fixture(params=[{}, {"level": 1}, {"other_broker": True}], ids=["usual", "level 1", "other broker"])
+SITES: dict[str, dict[str, Any]] = {"usual": {}, "level 1": {"level": 1}, "other broker": {"other_broker": True}}
+with_prolonging = pytest.mark.parametrize("site", ["usual", "other broker"], indirect=True)
+"""Leaves out the feature level at which no record is prolonged."""
+
+
+@pytest.fixture(params=SITES)
 def site(request: pytest.FixtureRequest) -> Iterator[Site]:
     def keep_logging(**_: Any) -> None:
         """With a receiver of this signal, a worker leaves the root logger of later tests as it is."""
 
     signals.setup_logging.connect(keep_logging)
-    site = Site(**request.param)
+    site = Site(**SITES[request.param])
     with site.app:
         yield site
     signals.setup_logging.disconnect(keep_logging)
@@ -258,6 +263,7 @@ def test_chord_may_be_applied_again_after_an_error(site: Site) -> None:
 # Lifetimes
 
 
+@with_prolonging
 @pytest.mark.parametrize("gap", [0.3, 0.99])
 @pytest.mark.parametrize("header", ["flat", "nested", "added to", "size comes late"])
 def test_chord_ends_as_long_as_its_tasks_keep_ending(site: Site, header: str, gap: float) -> None:
@@ -289,6 +295,7 @@ def test_body_never_gets_only_some_results_after_a_pause(pause: float) -> None:
     assert sent(site.broker) == (["([0, 1, 2],)"] if pause < 1 else [])
 
 
+@with_prolonging
 def test_long_chord_reports_an_early_failure(site: Site) -> None:
     site.app.backend.set_chord_size("g", 10)
     for number in range(10):
@@ -297,6 +304,35 @@ def test_long_chord_reports_an_early_failure(site: Site) -> None:
     assert site.reports() == (1, 1, "FAILURE")
 
 
+@with_prolonging
+def test_size_that_comes_late_prolongs_the_earlier_records(site: Site) -> None:
+    site.end(0)
+    site.app.backend.add_to_chord("g", None)
+    site.cluster.pass_time(0.6 * EXPIRES)
+    site.app.backend.set_chord_size("g", 2)
+    site.cluster.pass_time(0.6 * EXPIRES)
+    site.end(1)
+    assert sent(site.broker) == []
+    site.end(2)
+    assert sent(site.broker) == ["([0, 1, 2],)"]
+
+
+def test_chord_is_prolonged_once_the_feature_level_has_risen(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(level=6)
+    monkeypatch.setattr(chord_records, "monotonic", lambda: now)
+    now = 0.0
+    site.app.backend.set_chord_size("g", 10)
+    site.end(0)
+    assert site.cluster.calls_of(lambda: site.end(1)) == (1, 1)  # it does not ask for the level again
+    site.cluster.app.feature_level_raised(7)
+    for number in range(2, 10):
+        site.cluster.pass_time(0.9 * EXPIRES)
+        now += 0.9 * EXPIRES
+        site.end(number)
+    assert sent(site.broker) == [f"({list(range(10))},)"]
+
+
+@with_prolonging
 def test_chord_that_release_0_7_has_begun_is_prolonged(site: Site) -> None:
     site.store.dict("celery chords").set("g size", 10, ttl_seconds=EXPIRES)
     site.store.dict("celery chord g").set((0, "t0"), ["SUCCESS", "0"], ttl_seconds=EXPIRES)
@@ -306,14 +342,14 @@ def test_chord_that_release_0_7_has_begun_is_prolonged(site: Site) -> None:
     assert sent(site.broker) == [f"({list(range(10))},)"]
 
 
-@pytest.mark.parametrize("ended", [1, 2, 8, 20])
-def test_records_of_an_abandoned_chord_expire(site: Site, ended: int) -> None:
+@pytest.mark.parametrize("ended", [0, 1, 2, 20])
+def test_records_of_an_abandoned_chord_expire_after_one_period(site: Site, ended: int) -> None:
     site.nest(30)
     site.app.backend.add_to_chord("g", None)
     for number in range(ended):
         site.cluster.pass_time(0.9 * EXPIRES)
         site.end(number)
-    site.cluster.pass_time(2 * EXPIRES + ended * 0.9 * EXPIRES)
+    site.cluster.pass_time(EXPIRES + 1)
     assert site.records() == []
 
 
