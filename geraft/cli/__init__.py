@@ -21,6 +21,7 @@ log, replay, recover            the log store of a stopped node
 log_stores      finds and creates the log store of a directory, also that of a plugin
 data, kv, feed  data of a cluster
 db              import, export and deletion of databases
+unnamed_replacement             the checks of `db import --replace` without --name
 site_defaults   the settings of a site as defaults of the verbs
 stored_class    finds the class of a snapshot, for advice on --app
 media           the import and export of a site's uploads, for the Django and Flask plugins

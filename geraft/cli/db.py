@@ -6,7 +6,7 @@ import os
 import sqlite3
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 from importlib.util import find_spec
@@ -21,7 +21,6 @@ from geraft.admin.command import (
     TextParam,
     Verb,
     VerbGroup,
-    confirm_choice,
     current_credentials,
     current_site,
     current_site_call,
@@ -50,7 +49,6 @@ if TYPE_CHECKING:
     from geraft.storage.disk import DiskStorage
 
 DEFAULT_CLASS = "geraft.structures:Structures"
-TABLES_SHOWN = 8
 
 
 @click.group(cls=VerbGroup)
@@ -136,7 +134,8 @@ def import_(
     needs that size once more in the node's directory, and once in the temporary directory.
 
     If neither --name nor the settings of a site single a database out, --replace first prints the name and the tables
-    of the database that it will replace. At a terminal, it then asks for a confirmation.
+    of the database that it will replace. At a terminal, it then asks for a confirmation. It refuses if the site or the
+    cluster has another database, and FILE and the database each have tables that the other lacks.
 
     Run the import on one machine only. Writes to FILE after it was copied are not imported.
 
@@ -151,6 +150,7 @@ def import_(
       python manage.py geraft db import db.sqlite3
     """
     _require_apsw()
+    from geraft.cli.unnamed_replacement import check_replacement
     from geraft.db import import_file
 
     is_name_certain = _is_name_given() or _databases_of_site(data_dir).is_clear
@@ -158,7 +158,7 @@ def import_(
         name = _databases_of_site(data_dir).choose(name, "--name")
     with _opened(data_dir, factory, timeout_seconds, may_create=True) as store:
         if replaces and not is_name_certain:
-            _confirm_replacement(store, name, timeout_seconds)
+            check_replacement(store, file, name, _databases_of_site(data_dir).names, timeout_seconds)
         options: dict[str, Any] = {"replace": replaces, "rewrite_decimals": rewrite_decimals}
         with (
             progress_bars() as show,
@@ -168,26 +168,6 @@ def import_(
     for warning in caught:
         click.echo(one_line(f"geraft: warning: {warning.message}"), err=True)
     click.echo(one_line(f"database {name}: imported {size_bytes} bytes from {click.format_filename(file)}"))
-
-
-def _confirm_replacement(store: Any, name: str, timeout_seconds: float) -> None:
-    """Announce the tables that the import will replace, if there are any. Raises Failed if the user declines."""
-    from geraft.db import Unavailable, connect
-
-    query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' ORDER BY name"
-    message = f"without --name, the import replaces the database {name!r}"
-    try:
-        with closing(connect(store, name, timeout=timeout_seconds)) as connection:
-            tables = [table for (table,) in connection.execute(query).fetchall()]
-    except Unavailable:
-        raise
-    except sqlite3.DatabaseError as error:  # the import may be meant to repair this
-        confirm_choice(f"{message}, whose tables can't be read: {error}")
-        return
-    if len(tables) > TABLES_SHOWN:
-        tables[TABLES_SHOWN:] = [f"and {len(tables) - TABLES_SHOWN} more"]
-    if tables:
-        confirm_choice(f"{message}, which has the tables {', '.join(tables)}")
 
 
 @db.command()

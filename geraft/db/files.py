@@ -40,6 +40,8 @@ CHECKS = (
 )
 """Queries that check a database for corruption, the strictest first. The first two fail for some schemas that use
 application-defined functions."""
+TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' ORDER BY name"
+"""The query for the names of the user's tables."""
 
 OnProgress = Callable[[str, int, int], None]
 """A progress callback. It receives the name of the stage, the finished bytes and the total bytes. Both numbers are 0
@@ -175,6 +177,13 @@ def drop(store: Any, name: str, *, timeout: float = 30.0) -> None:
         connection._token_mark = DROPPED
         with _translating_errors(f"the database {name!r} could not be dropped"):
             connection._run(partial(_copy_pages, empty, connection._db, partial(_ignore, "")), "BEGIN IMMEDIATE")
+
+
+def tables_of_file(path: str | os.PathLike[str], timeout: float) -> list[str]:
+    """Return the names of the tables in a file that is to be imported. Raises OSError or sqlite3.DatabaseError."""
+    _measure_file(path, timeout)  # refuses a pipe, on which SQLite would wait
+    with _reading(path, timeout) as source:
+        return [table for (table,) in source.execute(TABLES)]
 
 
 def _check_exists(connection: Connection, name: str) -> None:

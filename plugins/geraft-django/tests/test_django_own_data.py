@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sqlite3
 import sys
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,7 @@ from geraft.cli import main, run_for_site
 from geraft.sites import Site
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
+from geraft.web import SITES, SiteNames
 
 pytestmark = [
     pytest.mark.slow,  # the first test starts a node
@@ -126,6 +127,44 @@ def test_database_with_an_unreadable_schema_can_be_replaced(file: str, capsys: p
     assert (replaced(), "whose tables can't be read" in capsys.readouterr().err) == (["default"], True)
 
 
+@pytest.mark.parametrize(
+    ("change", "is_refused"),
+    [
+        ("CREATE TABLE added (a)", False),
+        ("DROP TABLE users", False),
+        ("ALTER TABLE users RENAME TO reports", True),
+    ],
+)
+def test_file_with_other_tables_needs_a_name_if_there_is_another_database(
+    file: str, change: str, is_refused: bool
+) -> None:
+    with closing(geraft.db.connect(store())) as database, closing(sqlite3.connect(file)) as plain:
+        database.executescript("DROP TABLE IF EXISTS added; CREATE TABLE IF NOT EXISTS users (name)")
+        plain.executescript(f"CREATE TABLE users (name); {change}")
+    if is_refused:
+        with pytest.raises(click.UsageError, match=r"--name is required: .* would lose users\. .* blog, reports"):
+            call_command("geraft", "db", "import", file, "--replace")
+        assert replaced() == []
+    call_command("geraft", "db", "import", file, "--replace", *["--name", "default"] * is_refused)
+    assert replaced() == ["default"]
+
+
+@pytest.mark.parametrize(("others", "expected"), [((), "file"), (("reports",), "default")])
+def test_only_database_of_a_cluster_takes_any_file_unless_the_site_has_another(
+    file: str, tmp_path: Path, others: tuple[str, ...], expected: str
+) -> None:
+    with closing(sqlite3.connect(file)) as plain:
+        plain.execute("CREATE TABLE reports (a)")
+    with geraft.open(tmp_path / "n1", Structures, id="n1", members={"n1": free_addresses(1)[0]}) as lone:
+        with closing(geraft.db.connect(lone)) as database:
+            database.executescript("CREATE TABLE origin AS SELECT 'default' AS name; CREATE TABLE users (name)")
+        site, databases = Site(str(tmp_path / "n1"), Structures), SiteDatabases("default", others) if others else None
+        with pytest.raises(click.UsageError, match="--name is required") if others else nullcontext():
+            arguments = ["db", "import", file, "--replace", "--data-dir", site.directory]
+            run_for_site(site, arguments, databases=databases, standalone_mode=False)
+        assert origin_in(geraft.db.connect(lone)) == expected
+
+
 def test_export_of_uploads_does_not_take_the_files_of_another_site(node: None, tmp_path: Path) -> None:
     for database in "uploads", "invoices":
         GeraftStorage(database).save(database, ContentFile(""))
@@ -170,13 +209,46 @@ def test_all_failed_tasks_are_those_of_the_site(jobs: Any, capsys: pytest.Captur
     assert "failed tasks of other sites, which --all leaves alone" in capsys.readouterr().err
 
 
+@pytest.fixture
+def fail_task(jobs: Any) -> Callable[[str], None]:
+    """A function that lets a task of the named application fail, in a cluster without tasks and recorded sites."""
+    for name in store().names():
+        store().delete(name)
+
+    def fail(application: str) -> None:
+        tasks = jobs.Tasks(store(), name=application)
+        tasks.task(name="send")(lambda: 1 / 0).later()
+        tasks.worker().run(until_empty=True)
+
+    return fail
+
+
 @pytest.mark.parametrize(("options", "is_announced"), [([], True), (["--app", "mails"], False)])
 def test_applications_of_other_tasks_are_announced(
-    jobs: Any, capsys: pytest.CaptureFixture[str], options: list[str], is_announced: bool
+    fail_task: Callable[[str], None], capsys: pytest.CaptureFixture[str], options: list[str], is_announced: bool
 ) -> None:
-    tasks = jobs.Tasks(store(), name="mails")
-    tasks.task(name="send")(lambda: 1 / 0).later()
-    tasks.worker().run(until_empty=True)
-    call_command("geraft", "tasks", "forget", "--all", "--kind", "task", *options)
+    fail_task("mails")
+    for key in "old key", "new key":  # one site
+        SiteNames(store(), [key], program="shop").own("sessions")
+    assert len(store().dict(SITES)) > 2
+    call_command("geraft", "tasks", "forget", "--all", *options)
     printed = capsys.readouterr()
     assert (printed.out, "in the cluster: 1 of 'mails' (task)" in printed.err) == ("forgotten: 1\n", is_announced)
+
+
+@pytest.mark.parametrize("sign", ["two sites", "two applications"])
+def test_tasks_that_may_be_of_another_site_are_not_forgotten(
+    fail_task: Callable[[str], None], capsys: pytest.CaptureFixture[str], sign: str
+) -> None:
+    fail_task("mails")
+    if sign == "two sites":
+        for site in "shop", "blog":
+            SiteNames(store(), [], site).own("sessions")
+    else:
+        fail_task("invoices")
+    with pytest.raises(click.UsageError, match=r"--app is required: .* 1 of 'mails' \(task\)"):
+        call_command("geraft", "tasks", "forget", "--all")
+    call_command("geraft", "tasks", "forget", "--all", "--app", "mails")
+    fail_task("mails")
+    call_command("geraft", "tasks", "requeue", "--all")  # it deletes nothing, so scripts keep working
+    assert capsys.readouterr().out == f"forgotten: 1\nrequeued: {1 if sign == 'two sites' else 2}\n"

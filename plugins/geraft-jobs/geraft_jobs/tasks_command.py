@@ -34,6 +34,7 @@ from geraft.names import printable
 from geraft.node.directory_client import directory_client
 from geraft.opening import storage_in
 from geraft.structures import Sizes, Structures
+from geraft.web import SITES
 from geraft_jobs.overview import CELERY, DECORATOR, DJANGO, FailedTask, Overview
 from geraft_jobs.places import members_of
 
@@ -62,7 +63,9 @@ def tasks() -> None:
     command reads all results to find the failed ones.
 
     Under `manage.py`, --all leaves the django.tasks of other sites alone. Other tasks do not record their site. So
-    under `manage.py` and `flask`, --all without --app first prints their applications, and asks at a terminal.
+    under `manage.py` and `flask`, --all without --app first prints their applications, and asks at a terminal. `forget`
+    refuses instead if the cluster records several sites, or if it would delete tasks of several applications of one
+    kind.
 
     \b
     Example
@@ -177,17 +180,19 @@ def forget(**options: Any) -> None:
     Example
       geraft tasks forget --all --kind celery
     """
-    _change("forgotten", lambda one: one.forget(), options)
+    _change("forgotten", lambda one: one.forget(), options, deletes=True)
 
 
-def _change(done: str, change: Callable[[FailedTask], object], options: dict[str, Any]) -> None:
+def _change(
+    done: str, change: Callable[[FailedTask], object], options: dict[str, Any], *, deletes: bool = False
+) -> None:
     if options["is_all"] == bool(options["ids"]):
         raise click.UsageError("give either the ids of failed tasks or --all")
     with _connected(options) as store:
         # A list, so that a task that fails again meanwhile is not selected twice.
         selected = list(_selected(store, options))
         if options["is_all"]:
-            selected = _of_this_site(selected, store, is_app_named=options["app"] is not None)
+            selected = _of_this_site(selected, store, is_app_named=options["app"] is not None, deletes=deletes)
         changed = [(one.id, change(one)) for one in selected]
     ids = [id for id, is_changed in changed if is_changed]
     click.echo(json.dumps({done: ids}, indent=2) if options["as_json"] else f"{done}: {len(ids)}")
@@ -199,11 +204,14 @@ def _change(done: str, change: Callable[[FailedTask], object], options: dict[str
         )
 
 
-def _of_this_site(selected: list[FailedTask], store: Structures, *, is_app_named: bool) -> list[FailedTask]:
+def _of_this_site(
+    selected: list[FailedTask], store: Structures, *, is_app_named: bool, deletes: bool
+) -> list[FailedTask]:
     """Return the tasks that --all means for the site of the command; all of them if the command has no site.
 
     The cluster records to which site the tasks of django.tasks belong. The applications of other tasks are announced,
-    unless the user has named one. Raises Failed if the user declines.
+    unless the user has named one. Raises Failed if the user declines, and click.UsageError if the command deletes tasks
+    that may be those of another site.
     """
     call = current_site_call()
     if call is None:
@@ -219,8 +227,23 @@ def _of_this_site(selected: list[FailedTask], store: Structures, *, is_app_named
     if unclear and not is_app_named:
         counts = Counter(f"{one.place.app!r} ({one.place.kind})" for one in unclear)
         listed = ", ".join(f"{count} of {app}" for app, count in sorted(counts.items()))
+        applications = {(one.place.kind, one.place.app) for one in unclear}
+        has_several_of_a_kind = len(applications) > len({kind for kind, _ in applications})
+        if deletes and (has_several_of_a_kind or _count_sites(store) > 1):
+            raise click.UsageError(
+                "--app is required: other sites may share the cluster, and these failed tasks do not record their"
+                f" site: {listed}"
+            )
         confirm_choice(f"without --app, --all includes the failed tasks of every application in the cluster: {listed}")
     return selected
+
+
+def _count_sites(store: Structures) -> int:
+    """Return the number of sites that the cluster records. A site with a new secret key counts as the earlier site if
+    it has taken over that site's tasks."""
+    sites = store.dict(SITES).copy()
+    identities = (identity for mark, identity in sites.items() if mark.startswith(("key ", "site ")))
+    return len({sites.get(f"before {identity}", identity) for identity in identities})
 
 
 def _client(options: dict[str, Any]) -> Client:
