@@ -49,6 +49,7 @@ COUNTER = Struct("<Q")
 COUNTER_AT = 64
 """Position of the number of reads that processes have made under the lease. They add to it without a lock, so it may
 miss some reads."""
+COUNTER_SLICE = slice(COUNTER_AT, COUNTER_AT + COUNTER.size)
 SOLE_VOTER_AT = 80
 """Position of the record of a sole voter."""
 MEMORY_BYTES = 128
@@ -128,7 +129,8 @@ class LeaseMemory:
         return count
 
     def count_read(self) -> None:
-        self._mapping[COUNTER_AT : COUNTER_AT + COUNTER.size] = COUNTER.pack((self.read_count + 1) % 2**64)
+        (count,) = COUNTER.unpack_from(self._mapping, COUNTER_AT)  # faster than the property, on the path of each read
+        self._mapping[COUNTER_SLICE] = COUNTER.pack((count + 1) % 2**64)
 
 
 class MemoryRequest:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
@@ -24,7 +25,7 @@ from geraft.sites import read_setting
 from geraft_django import late
 from geraft_django.during_tests import site_of_caches
 from geraft_django.fills import batching_locations, is_session_key
-from geraft_django.opened import OpenedSite
+from geraft_django.opened import OpenedSite, opened_site
 from geraft_django.patterns import KeyPattern, escaped
 
 if TYPE_CHECKING:
@@ -116,7 +117,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     def _items(self) -> _Items:
         """Return the cache in the cluster with its signer. Backends with equal options share the returned object."""
-        site = site_of_caches()
+        # Each call of a cache passes here. These lookups rule tests out, and are faster than the whole check.
+        loaded = sys.modules
+        may_be_test = "django.test.utils" in loaded and ("pytest" in loaded or "django.test.runner" in loaded)
+        site = site_of_caches() if may_be_test else opened_site()
         options = (
             type(self),
             self._name,

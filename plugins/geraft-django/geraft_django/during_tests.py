@@ -16,8 +16,7 @@ from geraft_django import conf, opened
 
 def site_of_caches() -> opened.OpenedSite:
     """Return the OpenedSite for caches and sessions. During tests its store is in memory, also without the mixin."""
-    # Each call of a cache passes here, and the lookup of the module is faster than the whole check.
-    if "django.test.utils" in sys.modules and not opened._in_tests and _are_caches_in_memory():
+    if not opened._in_tests and _are_caches_in_memory():
         return _site_in_memory(_store_in_memory.get(), (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS))
     return opened.opened_site()
 
