@@ -29,7 +29,7 @@ from geraft.cli import main, run_for_site
 from geraft.sites import Site
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
-from geraft.web import SITES, SiteNames
+from geraft.web import SiteNames
 
 pytestmark = [
     pytest.mark.slow,  # the first test starts a node
@@ -211,7 +211,7 @@ def test_all_failed_tasks_are_those_of_the_site(jobs: Any, capsys: pytest.Captur
 
 @pytest.fixture
 def fail_task(jobs: Any) -> Callable[[str], None]:
-    """A function that lets a task of the named application fail, in a cluster without tasks and recorded sites."""
+    """A function that lets a task of the named application fail, in a cluster without other tasks."""
     for name in store().names():
         store().delete(name)
 
@@ -228,27 +228,21 @@ def test_applications_of_other_tasks_are_announced(
     fail_task: Callable[[str], None], capsys: pytest.CaptureFixture[str], options: list[str], is_announced: bool
 ) -> None:
     fail_task("mails")
-    for key in "old key", "new key":  # one site
-        SiteNames(store(), [key], program="shop").own("sessions")
-    assert len(store().dict(SITES)) > 2
+    for key in "old key", "new key":  # the cluster records one site as two, which must not stop its scripts
+        SiteNames(store(), [key]).own("sessions")
     call_command("geraft", "tasks", "forget", "--all", *options)
     printed = capsys.readouterr()
     assert (printed.out, "in the cluster: 1 of 'mails' (task)" in printed.err) == ("forgotten: 1\n", is_announced)
 
 
-@pytest.mark.parametrize("sign", ["two sites", "two applications"])
-def test_tasks_that_may_be_of_another_site_are_not_forgotten(
-    fail_task: Callable[[str], None], capsys: pytest.CaptureFixture[str], sign: str
+def test_tasks_of_several_applications_are_not_forgotten_together(
+    fail_task: Callable[[str], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    fail_task("mails")
-    if sign == "two sites":
-        for site in "shop", "blog":
-            SiteNames(store(), [], site).own("sessions")
-    else:
-        fail_task("invoices")
-    with pytest.raises(click.UsageError, match=r"--app is required: .* 1 of 'mails' \(task\)"):
+    for application in "mails", "invoices":
+        fail_task(application)
+    with pytest.raises(click.UsageError, match=r"--app is required: .* 1 of 'invoices' \(task\), 1 of 'mails'"):
         call_command("geraft", "tasks", "forget", "--all")
     call_command("geraft", "tasks", "forget", "--all", "--app", "mails")
     fail_task("mails")
     call_command("geraft", "tasks", "requeue", "--all")  # it deletes nothing, so scripts keep working
-    assert capsys.readouterr().out == f"forgotten: 1\nrequeued: {1 if sign == 'two sites' else 2}\n"
+    assert capsys.readouterr().out == "forgotten: 1\nrequeued: 2\n"

@@ -34,7 +34,6 @@ from geraft.names import printable
 from geraft.node.directory_client import directory_client
 from geraft.opening import storage_in
 from geraft.structures import Sizes, Structures
-from geraft.web import SITES
 from geraft_jobs.overview import CELERY, DECORATOR, DJANGO, FailedTask, Overview
 from geraft_jobs.places import members_of
 
@@ -64,8 +63,7 @@ def tasks() -> None:
 
     Under `manage.py`, --all leaves the django.tasks of other sites alone. Other tasks do not record their site. So
     under `manage.py` and `flask`, --all without --app first prints their applications, and asks at a terminal. `forget`
-    refuses instead if the cluster records several sites, or if it would delete tasks of several applications of one
-    kind.
+    refuses instead if it would delete the tasks of several applications of one kind.
 
     \b
     Example
@@ -210,8 +208,8 @@ def _of_this_site(
     """Return the tasks that --all means for the site of the command; all of them if the command has no site.
 
     The cluster records to which site the tasks of django.tasks belong. The applications of other tasks are announced,
-    unless the user has named one. Raises Failed if the user declines, and click.UsageError if the command deletes tasks
-    that may be those of another site.
+    unless the user has named one. Raises Failed if the user declines, and click.UsageError if the command would delete
+    the tasks of several such applications.
     """
     call = current_site_call()
     if call is None:
@@ -229,21 +227,12 @@ def _of_this_site(
         listed = ", ".join(f"{count} of {app}" for app, count in sorted(counts.items()))
         applications = {(one.place.kind, one.place.app) for one in unclear}
         has_several_of_a_kind = len(applications) > len({kind for kind, _ in applications})
-        if deletes and (has_several_of_a_kind or _count_sites(store) > 1):
+        if deletes and has_several_of_a_kind:
             raise click.UsageError(
-                "--app is required: other sites may share the cluster, and these failed tasks do not record their"
-                f" site: {listed}"
+                f"--app is required: the failed tasks belong to several applications, perhaps of other sites: {listed}"
             )
         confirm_choice(f"without --app, --all includes the failed tasks of every application in the cluster: {listed}")
     return selected
-
-
-def _count_sites(store: Structures) -> int:
-    """Return the number of sites that the cluster records. A site with a new secret key counts as the earlier site if
-    it has taken over that site's tasks."""
-    sites = store.dict(SITES).copy()
-    identities = (identity for mark, identity in sites.items() if mark.startswith(("key ", "site ")))
-    return len({sites.get(f"before {identity}", identity) for identity in identities})
 
 
 def _client(options: dict[str, Any]) -> Client:
