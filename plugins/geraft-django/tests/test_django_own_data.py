@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import sys
 from collections.abc import Callable, Iterator
@@ -240,9 +241,35 @@ def test_tasks_of_several_applications_are_not_forgotten_together(
 ) -> None:
     for application in "mails", "invoices":
         fail_task(application)
-    with pytest.raises(click.UsageError, match=r"--app is required: .* 1 of 'invoices' \(task\), 1 of 'mails'"):
+    with pytest.raises(click.UsageError, match=r"--app is required: .* 'invoices', 'mails'"):
         call_command("geraft", "tasks", "forget", "--all")
     call_command("geraft", "tasks", "forget", "--all", "--app", "mails")
     fail_task("mails")
     call_command("geraft", "tasks", "requeue", "--all")  # it deletes nothing, so scripts keep working
     assert capsys.readouterr().out == "forgotten: 1\nrequeued: 2\n"
+
+
+def test_failed_task_of_another_application_stays_while_the_own_has_none(
+    jobs: Any, fail_task: Callable[[str], None], capsys: pytest.CaptureFixture[str]
+) -> None:
+    fail_task("blog")
+    store().queue("kombu queue celery").put("an application of another kind does not count")
+    own = jobs.Tasks(store(), name="shop")
+    own.task(name="pay")(lambda: None).later()
+    own.worker().run(until_empty=True)
+    with pytest.raises(click.UsageError, match=r"--app is required: .*: 'blog', 'shop'$"):
+        call_command("geraft", "tasks", "forget", "--all")
+    call_command("geraft", "tasks", "forget", "--all", "--task", "send")
+    assert capsys.readouterr().out == "forgotten: 1\n"
+
+
+def test_dead_letter_of_another_celery_application_stays(fail_task: Callable[[str], None]) -> None:
+    letters = store().queue("blog queue celery", attempts_max=1)
+    letters.put(json.dumps({"body": "", "properties": {"delivery_tag": "1"}}))
+    letters.take().give_back()
+    store().queue("shop queue celery").put("{}")
+    with pytest.raises(click.UsageError, match=r"--app is required: .*: 'blog', 'shop'$"):
+        call_command("geraft", "tasks", "forget", "--all")
+    store().delete("shop queue celery")
+    call_command("geraft", "tasks", "forget", "--all")
+    assert letters.sizes().dead == 0

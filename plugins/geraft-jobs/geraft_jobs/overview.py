@@ -78,6 +78,12 @@ class Overview:
         found = {name: self._identify(name) for name, kind in self._kinds.items() if kind == "queue"}
         return {name: place for name, place in found.items() if place is not None}
 
+    def applications(self) -> set[tuple[str, str]]:
+        """Return the kind and the name of each application of Celery with a queue in use, and of each collection of
+        geraft_jobs.task with records of runs."""
+        of_celery = {(CELERY, place.app) for place in self.queues().values() if place.kind == CELERY}
+        return of_celery | {(DECORATOR, app) for app in self._apps}
+
     def failed(self) -> Iterator[FailedTask]:
         for app in self._owners(FAILED_SUFFIX):
             yield from self._failed_runs(Records(self._store, app))

@@ -63,7 +63,7 @@ def tasks() -> None:
 
     Under `manage.py`, --all leaves the django.tasks of other sites alone. Other tasks do not record their site. So
     under `manage.py` and `flask`, --all without --app first prints their applications, and asks at a terminal. `forget`
-    refuses instead if it would delete the tasks of several applications of one kind.
+    refuses instead if the cluster has several applications of one kind, unless --task selects tasks of only one.
 
     \b
     Example
@@ -190,7 +190,7 @@ def _change(
         # A list, so that a task that fails again meanwhile is not selected twice.
         selected = list(_selected(store, options))
         if options["is_all"]:
-            selected = _of_this_site(selected, store, is_app_named=options["app"] is not None, deletes=deletes)
+            selected = _of_this_site(selected, store, options, deletes=deletes)
         changed = [(one.id, change(one)) for one in selected]
     ids = [id for id, is_changed in changed if is_changed]
     click.echo(json.dumps({done: ids}, indent=2) if options["as_json"] else f"{done}: {len(ids)}")
@@ -203,13 +203,13 @@ def _change(
 
 
 def _of_this_site(
-    selected: list[FailedTask], store: Structures, *, is_app_named: bool, deletes: bool
+    selected: list[FailedTask], store: Structures, options: dict[str, Any], *, deletes: bool
 ) -> list[FailedTask]:
     """Return the tasks that --all means for the site of the command; all of them if the command has no site.
 
     The cluster records to which site the tasks of django.tasks belong. The applications of other tasks are announced,
     unless the user has named one. Raises Failed if the user declines, and click.UsageError if the command would delete
-    the tasks of several such applications.
+    tasks of one of several applications.
     """
     call = current_site_call()
     if call is None:
@@ -222,17 +222,28 @@ def _of_this_site(
             click.echo(f"geraft: failed tasks of other sites, which --all leaves alone: {left}", err=True)
         selected = [one for one in selected if one.holder not in foreign]
         unclear = [one for one in selected if not one.holder]
-    if unclear and not is_app_named:
+    if unclear and options["app"] is None:
         counts = Counter(f"{one.place.app!r} ({one.place.kind})" for one in unclear)
         listed = ", ".join(f"{count} of {app}" for app, count in sorted(counts.items()))
-        applications = {(one.place.kind, one.place.app) for one in unclear}
-        has_several_of_a_kind = len(applications) > len({kind for kind, _ in applications})
-        if deletes and has_several_of_a_kind:
-            raise click.UsageError(
-                f"--app is required: the failed tasks belong to several applications, perhaps of other sites: {listed}"
-            )
+        if deletes:
+            _check_only_application(unclear, Overview(store).applications() if options["task"] is None else set())
         confirm_choice(f"without --app, --all includes the failed tasks of every application in the cluster: {listed}")
     return selected
+
+
+def _check_only_application(selected: list[FailedTask], in_use: set[tuple[str, str]]) -> None:
+    """Raise click.UsageError unless each selected kind of task has only one application.
+
+    in_use: the kinds and names of further applications that count. The site's own may have no failed task at present.
+    """
+    applications = in_use | {(one.place.kind, one.place.app) for one in selected}
+    for kind in sorted({one.place.kind for one in selected}):
+        names = sorted(repr(app) for its_kind, app in applications if its_kind == kind)
+        if len(names) > 1:
+            raise click.UsageError(
+                f"--app is required: the cluster has several applications of the kind {kind}, perhaps of other sites:"
+                f" {', '.join(names)}"
+            )
 
 
 def _client(options: dict[str, Any]) -> Client:
