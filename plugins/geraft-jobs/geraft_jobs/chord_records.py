@@ -25,6 +25,9 @@ from geraft_jobs.outbox import Put, add_to
 
 LEVEL_CHECK_SECONDS = 10.0
 """Interval at which a backend asks again whether the feature level has risen. Each question costs a read."""
+SIZE_WAIT_SECONDS = 30 * 24 * 3600.0
+"""How much longer the count of added tasks lasts while the size is not set. A generator may produce the rest of the
+header after a long pause. Without the count, the size would then make an incomplete header look complete."""
 
 PartKey = tuple[float, str]
 """The index of a task in the header, and the id of the task."""
@@ -100,7 +103,7 @@ class ChordRecords:
 
     def set_size(self, size: int) -> None:
         earlier_end = [self._removal("sent"), self._removal("reporter")]  # the same chord may be applied again
-        self._write_and_prolong([], [*earlier_end, self._change("size", size)])
+        self._write_and_prolong([], [*earlier_end, self._change("size", size)], size)
 
     def save_header(self, encoded: Any) -> None:
         results, key, _ = self._header
@@ -110,10 +113,10 @@ class ChordRecords:
         """Count a task that joins the header. Must not be repeated. Call keep_added() afterwards."""
         self.store.with_options(timeout_seconds=timeout_seconds).dict(self._fields.name).incr(self._key("added"))
 
-    def keep_added(self) -> None:
-        """Give the count of added tasks its lifetime."""
+    def keep_added(self, size: int | None) -> None:
+        """Give the count of added tasks its lifetime. size: the size of the header, if it is set."""
         with suppress(KeyError):  # the chord has ended
-            self._fields.expire(self._key("added"), self._seconds)
+            self._fields.expire(self._key("added"), self._added_seconds(size))
 
     def add_part(
         self,
@@ -133,6 +136,7 @@ class ChordRecords:
         return self._write_and_prolong(
             [*guards, (self.parts.name, key, []), self._guard("sent", None), self._guard("size", progress.size)],
             [*changes, (self.parts.name, key, [part], checked_ttl(self._seconds))],
+            progress.size,
         )
 
     # The end
@@ -167,16 +171,19 @@ class ChordRecords:
 
     # Lifetimes
 
-    def _write_and_prolong(self, guards: list[DictGuard], changes: list[DictChange]) -> bool:
+    def _write_and_prolong(self, guards: list[DictGuard], changes: list[DictChange], size: int | None) -> bool:
         seconds = checked_ttl(self._seconds)
         results, header_key, _ = self._header
         expiries: list[DictExpiry] = [
             (self.parts.name, [], seconds),
             (self._fields.name, [self._key("size")], seconds),
-            (self._fields.name, [self._key("added")], seconds),
+            (self._fields.name, [self._key("added")], checked_ttl(self._added_seconds(size))),
             (results.name, [header_key], checked_ttl(self._header_seconds())),
         ]
         return self._writer.write(self.store, guards, changes, expiries)
+
+    def _added_seconds(self, size: int | None) -> float | None:
+        return self._seconds + SIZE_WAIT_SECONDS if self._seconds is not None and size is None else self._seconds
 
     def _header_seconds(self) -> float | None:
         """Return the time to live of the saved header. Users may restore it, so it lasts at least as long as a

@@ -100,7 +100,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Key and value of the last state stored for a running task. The next write for that task uses the value as
         the expected value of its compare-and-set."""
         self._last_chord = "", Progress()
-        """Id and progress of the chord for which this backend last stored the result of a header task."""
+        """Id and progress of the chord to which this backend last added a result or a task."""
         self._chord_writer = ChordWriter()
         adapt_get(app.AsyncResult)
 
@@ -401,7 +401,19 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         seconds = outages.UNLIMITED_SECONDS if outages.is_worker() else None
         with raising(BackendStoreError):
             outages.complete(lambda: self._chord(group_id).count_added(seconds))
-        self._write(lambda: self._chord(group_id).keep_added())
+
+        def keep() -> None:
+            records = self._chord(group_id)
+            progress = self._expected_progress(records)
+            self._last_chord = group_id, progress
+            records.keep_added(progress.size)
+
+        self._write(keep)
+
+    def _expected_progress(self, records: ChordRecords) -> Progress:
+        """Return the chord's progress. It is read from the cluster unless this backend already has the size."""
+        group, progress = self._last_chord
+        return records.progress() if group != records.group or progress.size is None or progress.sent else progress
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         """Store the nesting of the chord's header results, if the header contains groups."""
@@ -504,9 +516,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
         Stores nothing and returns None if the chord or the task's state is not as this backend expects.
         """
-        group, progress = self._last_chord
-        if group != records.group or progress.size is None or progress.sent:
-            progress = records.progress()
+        progress = self._expected_progress(records)
         if state is None:
             return progress if records.add_part(progress, key, part) else None
         name, expected = self._results.name, self._expected_at(state.key)

@@ -317,6 +317,26 @@ def test_size_that_comes_late_prolongs_the_earlier_records(site: Site) -> None:
     assert sent(site.broker) == ["([0, 1, 2],)"]
 
 
+@pytest.mark.parametrize("has_adding_task_ended", [False, True])
+def test_added_task_still_counts_after_a_pause_before_the_size(site: Site, has_adding_task_ended: bool) -> None:
+    site.app.backend.add_to_chord("g", None)
+    if has_adding_task_ended:
+        site.end(0)
+    site.cluster.pass_time(50 * EXPIRES)  # the generator of the header pauses
+    site.app.backend.set_chord_size("g", 2)
+    for number in range(has_adding_task_ended, 3):
+        assert sent(site.broker) == []
+        site.end(number)
+    assert sent(site.broker) == ([] if has_adding_task_ended else ["([0, 1, 2],)"])
+
+
+def test_count_of_added_tasks_expires_if_the_size_never_comes(site: Site) -> None:
+    site.app.backend.add_to_chord("g", None)
+    site.end(0)
+    site.cluster.pass_time(EXPIRES + chord_records.SIZE_WAIT_SECONDS + 1)
+    assert site.records() == []
+
+
 def test_chord_is_prolonged_once_the_feature_level_has_risen(monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site(level=6)
     monkeypatch.setattr(chord_records, "monotonic", lambda: now)
