@@ -182,6 +182,7 @@ def test_rule_21_clones_of_the_first_machine_join_it_and_so_does_its_image(machi
     assert machines.set_aside() == ["n2", "n3"]
 
     machines.nodes["n2"].transfer_leadership("n2", 20)
+    machines.nodes["n2"].read_index(20)  # the transfer returns when the election begins
     machines.stop("n1")
     machines.copy("image", "n1")
     machines.start("n1")

@@ -49,7 +49,10 @@ class Machines:
         self.nodes[id].apply(kv.put("color", b"green"), 20)
 
     def lead(self, id: str) -> None:
-        self.nodes[id].transfer_leadership(id)
+        """Make the node the leader, and wait until it has committed an entry of its term."""
+        node = self.nodes[id]
+        node.transfer_leadership(id)  # this returns when the election begins
+        node.read_index(timeout_seconds=20)
 
     def wait_for_reason(self, id: str, reason: str) -> None:
         wait_until(lambda: reason in self.nodes[id].status().explanation)

@@ -10,11 +10,13 @@ from pathlib import Path
 
 import pytest
 from listed_nodes import SECRET, Machines
-from runtime_parts import QUICK, take_snapshots, wait_for_heartbeats, wait_until
+from runtime_parts import QUICK, take_snapshots, wait_for_heartbeats, wait_until, wait_until_log_is_idle
 
 from geraft import FileRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
+from geraft.core import replication
 from geraft.core.entries import Ballot
 from geraft.errors import BootstrapRefused, ConfigError, NodeStopped
+from geraft.recovery import recover
 from geraft.storage.base import Identity
 from geraft.testing.cluster import free_addresses
 from geraft.transport.transport import Transport
@@ -140,9 +142,36 @@ def test_rule_21_two_emptied_machines_wait_beside_the_third(make: Callable[[str]
     machines.write("n1")
     machines.wait_until_whole()
     machines.empty("n2", "n3")
+    wait_until(lambda: not machines.nodes["n1"].status().leader_id)  # the next test covers an earlier start
     machines.start("n2", "n3")
     machines.wait_for_reason("n2", "needs a leader to admit this node")
     assert len(machines.nodes["n1"].cluster_info().members) == 3
+
+
+def test_rule_21_two_emptied_machines_are_not_admitted_by_a_leader_that_has_yet_to_step_down(
+    make: Callable[[str], Machines], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader counts on a lost member for one election timeout, so it may append the removal of the other one."""
+    machines = make(SECRET)
+    machines.start("n1", "n2", "n3")
+    machines.write("n1")
+    machines.wait_until_whole()
+    machines.lead("n1")
+    leader, recently_heard = machines.nodes["n1"], replication.recently_heard
+    with monkeypatch.context() as patch:  # the timeout for n3 lasts as long as this block
+        patch.setattr(replication, "recently_heard", lambda *arguments: recently_heard(*arguments) | {"n3"})
+        wait_until_log_is_idle(leader)
+        machines.empty("n2", "n3")
+        machines.start("n2", "n3")
+        wait_until(lambda: [member.id for member in leader.cluster_info().members] == ["n1", "n3"])
+    for id in ("n2", "n3"):
+        machines.wait_for_reason(id, "needs a leader to admit this node")
+        assert machines.nodes[id].status().last_log_index == 0
+    assert leader.status().commit_index < leader.status().last_log_index
+    machines.stop("n1")
+    recover(SqliteStorage(machines.directory / "n1" / "log.db"))
+    machines.start("n1")
+    machines.wait_until_whole()
 
 
 def test_rule_21_second_machine_with_the_same_id_does_not_replace_a_restarting_member(
