@@ -22,6 +22,7 @@ from geraft.structures.base.handle import call_store, checked_ttl
 from geraft.structures.collections.dict_state import DictChange, DictExpiry, DictGuard
 from geraft.structures.collections.transactions import Transaction
 from geraft_jobs.outbox import Put, add_to
+from geraft_jobs.waiting import CALL_SECONDS_MIN
 
 LEVEL_CHECK_SECONDS = 10.0
 """Interval at which a backend asks again whether the feature level has risen. Each question costs a read."""
@@ -100,6 +101,17 @@ class ChordRecords:
         return self.store.lock(f"{self._name} chord lock {self.group}")
 
     # The header
+
+    def remove_abandoned_count(self) -> None:
+        """Remove the count of added tasks that an earlier chord with this id has left, if it is older than one period.
+
+        Call it before the first task of the header is sent. A count of that age is on every node, so a stale read is
+        enough.
+        """
+        nearest = self.store.with_options(consistency="stale", timeout_seconds=CALL_SECONDS_MIN)
+        seconds_left = nearest.dict(self._fields.name).ttl_seconds(self._key("added"))
+        if seconds_left is not None and seconds_left <= SIZE_WAIT_SECONDS:
+            call_store(self.store.dicts_change, [self._guard("size", None)], [self._removal("added")])
 
     def set_size(self, size: int) -> None:
         earlier_end = [self._removal("sent"), self._removal("reporter")]  # the same chord may be applied again

@@ -7,7 +7,7 @@ app = Celery("shop", broker="geraft:///srv/shop/n1", backend="geraft:///srv/shop
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial, wraps
 from math import inf
@@ -416,7 +416,10 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return records.progress() if group != records.group or progress.size is None or progress.sent else progress
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
-        """Store the nesting of the chord's header results, if the header contains groups."""
+        """Begin a chord, and store the nesting of its header results if the header contains groups."""
+        with suppress(NothingHappened, OutcomeUnknown):  # the calls that send the header report an outage
+            store_at(self.place, CALL_SECONDS_MIN)
+            self._chord(header_result_args[0]).remove_abandoned_count()
         if not isinstance(header_result_args[1], _regen):
             header = self.app.GroupResult(*header_result_args)
             if any(isinstance(one, GroupResult) for one in header.results):

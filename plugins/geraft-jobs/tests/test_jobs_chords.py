@@ -15,7 +15,7 @@ pytest.importorskip("celery")
 from celery import Celery, chord, signals
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from celery.exceptions import BackendGetMetaError, ChordError, SoftTimeLimitExceeded
+from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, SoftTimeLimitExceeded
 from geraft_jobs import chord_records, waiting
 from geraft_jobs.chord_ending import ChordEnding
 from geraft_jobs.results import GeraftBackend
@@ -328,6 +328,40 @@ def test_added_task_still_counts_after_a_pause_before_the_size(site: Site, has_a
         assert sent(site.broker) == []
         site.end(number)
     assert sent(site.broker) == ([] if has_adding_task_ended else ["([0, 1, 2],)"])
+
+
+@pytest.mark.parametrize("is_abandoned", [True, False])
+def test_chord_with_a_reused_id_counts_only_added_tasks_that_can_still_end(site: Site, is_abandoned: bool) -> None:
+    site.app.backend.add_to_chord("g", None)  # the sender then fails, so the size never comes
+    site.cluster.pass_time(EXPIRES + 1 if is_abandoned else EXPIRES - 10)
+    site.app.backend.apply_chord(("g", [site.app.AsyncResult("t0")]), site.body)
+    site.app.backend.set_chord_size("g", 1)
+    site.end(0)
+    if not is_abandoned:
+        assert sent(site.broker) == []
+        site.end(1)
+    assert sent(site.broker) == ["([0],)" if is_abandoned else "([0, 1],)"]
+
+
+def test_chord_that_is_applied_again_keeps_its_added_tasks(site: Site) -> None:
+    site.app.backend.set_chord_size("g", 1)
+    site.app.backend.add_to_chord("g", None)
+    site.app.backend.apply_chord(("g", [site.app.AsyncResult("t0")]), site.body)
+    site.app.backend.set_chord_size("g", 1)
+    site.end(0)
+    site.end(1)
+    assert sent(site.broker) == ["([0, 1],)"]
+
+
+def test_start_of_a_chord_leaves_the_report_of_an_outage_to_the_broker(site: Site) -> None:
+    def store() -> None:
+        raise NoLeader("the cluster is down")
+
+    site.app.conf.result_backend_transport_options = {"store": store}
+    backend = site.new_backend()
+    backend.apply_chord(("g", [site.app.AsyncResult("t0")]), site.body)
+    with pytest.raises(BackendStoreError, match="the cluster is down"):
+        backend.set_chord_size("g", 1)
 
 
 def test_count_of_added_tasks_expires_if_the_size_never_comes(site: Site) -> None:
