@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sqlite3
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
 from datetime import UTC, datetime
@@ -263,13 +264,55 @@ def test_failed_task_of_another_application_stays_while_the_own_has_none(
     assert capsys.readouterr().out == "forgotten: 1\n"
 
 
-def test_dead_letter_of_another_celery_application_stays(fail_task: Callable[[str], None]) -> None:
-    letters = store().queue("blog queue celery", attempts_max=1)
+def add_dead_letter(application: str) -> Any:
+    """Give the Celery application a dead letter, and return its queue."""
+    letters = store().queue(f"{application} queue celery", attempts_max=1)
     letters.put(json.dumps({"body": "", "properties": {"delivery_tag": "1"}}))
     letters.take().give_back()
-    store().queue("shop queue celery").put("{}")
-    with pytest.raises(click.UsageError, match=r"--app is required: .*: 'blog', 'shop'$"):
-        call_command("geraft", "tasks", "forget", "--all")
+    return letters
+
+
+@pytest.mark.parametrize("use", ["message", "idle worker"])
+def test_dead_letter_of_another_celery_application_stays(
+    fail_task: Callable[[str], None], monkeypatch: pytest.MonkeyPatch, use: str
+) -> None:
+    celery = pytest.importorskip("celery")
+    pytest.importorskip("geraft_jobs.celery")
+    letters = add_dead_letter("blog")
+    options = {"store": store, "name": "shop"}
+    with (
+        celery.Celery(broker="geraft:///x", broker_transport_options=options, set_as_current=False) as app,
+        app.connection_for_read() as connection,
+    ):
+        app.send_task("pay")
+        if use == "idle worker":
+            store().delete("shop queue celery")
+            app.control.mailbox.Node("worker", channel=connection.default_channel).listen(callback=print)
+        with pytest.raises(click.UsageError, match=r"--app is required: .*: 'blog', 'shop'$"):
+            call_command("geraft", "tasks", "forget", "--all")
     store().delete("shop queue celery")
+    monkeypatch.setattr("geraft_jobs.overview.time", lambda: time.time() + 601)
+    assert "shop bindings" in store().names()  # as after a change of the application's name
     call_command("geraft", "tasks", "forget", "--all")
     assert letters.sizes().dead == 0
+
+
+def test_structures_with_similar_names_are_no_applications(
+    fail_task: Callable[[str], None], capsys: pytest.CaptureFixture[str]
+) -> None:
+    fail_task("mails")
+    add_dead_letter("shop")
+    store().queue("print queue office").put("a document")
+    store().dict("print bindings")["office"] = {"cover": "glued"}
+    store().dict("key bindings")[1] = "escape"
+    store().dict("search results")["a" * 24] = [1, 2]
+    call_command("geraft", "tasks", "forget", "--all")
+    assert capsys.readouterr().out == "forgotten: 2\n"
+
+
+@pytest.mark.parametrize("options", [[], ["--kind", "django"], ["--app", "default"]])
+def test_flask_site_forgets_django_tasks_only_on_request(fail_task: Callable[[str], None], options: list[str]) -> None:
+    results, _ = add_failed_tasks("shop")
+    site = Site(str(settings.GERAFT["DIRECTORY"]), Structures)
+    run_for_site(site, ["tasks", "forget", "--all", *options], standalone_mode=False)
+    assert len(results) == (0 if options else 1)

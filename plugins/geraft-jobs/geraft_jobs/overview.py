@@ -10,9 +10,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from operator import itemgetter
+from time import time
 from typing import Any, NamedTuple
 
 from geraft.errors import AnswerLost
@@ -25,7 +27,9 @@ from geraft_jobs.records import FAILED_SUFFIX, NAME, PENDING_SUFFIX, RESULTS_SUF
 DECORATOR, DJANGO, CELERY = "task", "django", "celery"
 DJANGO_QUEUES, DJANGO_RESULTS = "django tasks ", "django task results "
 """Name prefixes of the queues and result caches of geraft_django.tasks. The alias of the backend follows the prefix."""
-CELERY_INFIX = " queue "
+CELERY_INFIX, CELERY_BINDINGS = " queue ", " bindings"
+CELERY_CONTROL = ".pidbox"
+"""The end of the name of the exchange through which Celery's workers receive control commands."""
 RUN_ID, DJANGO_ID = re.compile("[0-9a-f]{24}"), re.compile("[0-9a-f]{32}")
 UNDECODABLE = AnswerLost, ClassMismatch
 """The errors that a read raises if a value is an instance of an application class, which this process has not
@@ -79,10 +83,13 @@ class Overview:
         return {name: place for name, place in found.items() if place is not None}
 
     def applications(self) -> set[tuple[str, str]]:
-        """Return the kind and the name of each application of Celery with a queue in use, and of each collection of
-        geraft_jobs.task with records of runs."""
-        of_celery = {(CELERY, place.app) for place in self.queues().values() if place.kind == CELERY}
-        return of_celery | {(DECORATOR, app) for app in self._apps}
+        """Return the kind and the name of each application of Celery with a message or a recent worker, and of each
+        collection of geraft_jobs.task with records of runs."""
+        dicts = (name for name, kind in self._kinds.items() if kind == "dict")
+        of_celery = (name.removesuffix(CELERY_BINDINGS) for name in dicts if name.endswith(CELERY_BINDINGS))
+        with_runs = {*self._owners(PENDING_SUFFIX), *self._owners(FAILED_SUFFIX)}
+        with_runs.update(filter(self._has_results, self._owners(RESULTS_SUFFIX)))
+        return {(CELERY, app) for app in of_celery if self._is_in_use(app)} | {(DECORATOR, app) for app in with_runs}
 
     def failed(self) -> Iterator[FailedTask]:
         for app in self._owners(FAILED_SUFFIX):
@@ -104,6 +111,33 @@ class Overview:
             return _matches(RUN_ID, next(iter(self._store.dict(name)), None))
         except UNDECODABLE:
             return False
+
+    def _has_results(self, app: str) -> bool:
+        """Return whether the first value in the dict of the application's results has the form of a result."""
+        with suppress(*UNDECODABLE):
+            match next(iter(Records(self._store, app).results.values()), None):
+                case [_, str()]:
+                    return True
+        return False
+
+    def _is_in_use(self, app: str) -> bool:
+        """Return whether a binding of the Celery application leads to a queue with messages, or to a recent worker.
+
+        Other bindings prove nothing, because they remain after an application has got another name.
+        """
+        with suppress(*UNDECODABLE):
+            for exchange, table in self._store.dict(app + CELERY_BINDINGS).items():
+                if not isinstance(exchange, str) or not isinstance(table, dict):
+                    return False
+                for binding in table.values():
+                    match binding:
+                        case [str(), _, str(queue), int(expiry) | float(expiry), bool()]:
+                            has_worker = exchange.endswith(CELERY_CONTROL) and expiry > time()
+                            if has_worker or app + CELERY_INFIX + queue in self._kinds:
+                                return True
+                        case _:
+                            return False
+        return False
 
     def _identify(self, name: str) -> TaskQueue | None:
         if name.startswith(DJANGO_QUEUES):

@@ -61,9 +61,12 @@ def tasks() -> None:
     letters of that queue as a single item, which it lists, requeues or forgets as a whole. For django.tasks, the
     command reads all results to find the failed ones.
 
-    Under `manage.py`, --all leaves the django.tasks of other sites alone. Other tasks do not record their site. So
-    under `manage.py` and `flask`, --all without --app first prints their applications, and asks at a terminal. `forget`
-    refuses instead if the cluster has several applications of one kind, unless --task selects tasks of only one.
+    Under `manage.py`, --all leaves the django.tasks of other sites alone. Under `flask`, it leaves all django.tasks
+    alone, unless --kind or --app selects them. Other tasks do not record their site. So under both commands, --all
+    without --app first prints their applications, and asks at a terminal. `forget` refuses instead if several
+    applications of one kind are in use, unless --task selects tasks of only one. A Celery application is in use while
+    it has a message or a worker, and for up to ten minutes after its last worker. An application of geraft_jobs.task is
+    in use while the cluster has a record of one of its runs.
 
     \b
     Example
@@ -214,14 +217,17 @@ def _of_this_site(
     call = current_site_call()
     if call is None:
         return selected
-    unclear = selected
+    holders = {one.holder for one in selected if one.holder}
     if call.names_in is not None:
-        holders = {one.holder for one in selected if one.holder}
         foreign = set(filter(call.names_in(store).is_of_other_site, holders))
-        if left := sum(one.holder in foreign for one in selected):
-            click.echo(f"geraft: failed tasks of other sites, which --all leaves alone: {left}", err=True)
-        selected = [one for one in selected if one.holder not in foreign]
-        unclear = [one for one in selected if not one.holder]
+    elif call.is_from_environment or options["kind"] or options["app"]:
+        foreign = set()
+    else:  # a Flask site has no django.tasks
+        foreign = holders
+    if left := sum(one.holder in foreign for one in selected):
+        click.echo(f"geraft: failed tasks of other sites, which --all leaves alone: {left}", err=True)
+    selected = [one for one in selected if one.holder not in foreign]
+    unclear = [one for one in selected if not one.holder or call.names_in is None]
     if unclear and options["app"] is None:
         counts = Counter(f"{one.place.app!r} ({one.place.kind})" for one in unclear)
         listed = ", ".join(f"{count} of {app}" for app, count in sorted(counts.items()))
