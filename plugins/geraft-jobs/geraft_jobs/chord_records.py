@@ -22,13 +22,11 @@ from geraft.structures.base.handle import call_store, checked_ttl
 from geraft.structures.collections.dict_state import DictChange, DictExpiry, DictGuard
 from geraft.structures.collections.transactions import Transaction
 from geraft_jobs.outbox import Put, add_to
-from geraft_jobs.waiting import CALL_SECONDS_MIN
 
 LEVEL_CHECK_SECONDS = 10.0
 """Interval at which a backend asks again whether the feature level has risen. Each question costs a read."""
 SIZE_WAIT_SECONDS = 30 * 24 * 3600.0
-"""How much longer the count of added tasks lasts while the size is not set. A generator may produce the rest of the
-header after a long pause. Without the count, the size would then make an incomplete header look complete."""
+"""How much longer the field `early` lasts than the other records."""
 
 PartKey = tuple[float, str]
 """The index of a task in the header, and the id of the task."""
@@ -41,12 +39,15 @@ class Progress(NamedTuple):
 
     size: the number of tasks in the header. Celery sets it just before it sends the last of them.
     added: the number of tasks that joined the header later.
+    early: how many tasks joined before the size was set. It outlasts `added`, which may expire while a generator of the
+    header pauses. The size would then make an incomplete header look complete.
     reporter: the id of the header task that reports the chord's error.
     sent: whether the body was sent or the error was reported.
     """
 
     size: int | None = None
     added: int = 0
+    early: int = 0
     reporter: str | None = None
     sent: bool = False
 
@@ -102,33 +103,45 @@ class ChordRecords:
 
     # The header
 
-    def remove_abandoned_count(self) -> None:
-        """Remove the count of added tasks that an earlier chord with this id has left, if it is older than one period.
-
-        Call it before the first task of the header is sent. A count of that age is on every node, so a stale read is
-        enough.
-        """
-        nearest = self.store.with_options(consistency="stale", timeout_seconds=CALL_SECONDS_MIN)
-        seconds_left = nearest.dict(self._fields.name).ttl_seconds(self._key("added"))
-        if seconds_left is not None and seconds_left <= SIZE_WAIT_SECONDS:
-            call_store(self.store.dicts_change, [self._guard("size", None)], [self._removal("added")])
-
     def set_size(self, size: int) -> None:
         earlier_end = [self._removal("sent"), self._removal("reporter")]  # the same chord may be applied again
-        self._write_and_prolong([], [*earlier_end, self._change("size", size)], size)
+        self._write_and_prolong([], [*earlier_end, self._removal("early"), self._change("size", size)])
+
+    def expired_additions(self) -> int:
+        """Return how many tasks have joined the header, but no longer count in `added`. The size must include them."""
+        progress = self.progress()
+        return max(progress.early - progress.added, 0)
 
     def save_header(self, encoded: Any) -> None:
         results, key, _ = self._header
         results.set(key, encoded, ttl_seconds=self._header_seconds())
 
+    def count_early(self, progress: Progress, timeout_seconds: float | None) -> bool:
+        """Count a task that joins the header before the size is set. Must not be repeated after it has returned True.
+
+        Returns False, and counts nothing, if `progress` is out of date.
+        """
+        guards = [
+            self._guard("size", None),
+            self._guard("added", progress.added or None),
+            self._guard("early", progress.early or None),
+        ]
+        early_seconds = checked_ttl(None if self._seconds is None else self._seconds + SIZE_WAIT_SECONDS)
+        early: DictChange = self._fields.name, self._key("early"), [progress.early + 1], early_seconds
+        store = self.store.with_options(timeout_seconds=timeout_seconds)
+        return call_store(store.dicts_change, guards, [self._change("added", progress.added + 1), early])
+
     def count_added(self, timeout_seconds: float | None) -> None:
-        """Count a task that joins the header. Must not be repeated. Call keep_added() afterwards."""
+        """Count a task that joins the header after the size is set. Must not be repeated.
+
+        Call keep_added() afterwards.
+        """
         self.store.with_options(timeout_seconds=timeout_seconds).dict(self._fields.name).incr(self._key("added"))
 
-    def keep_added(self, size: int | None) -> None:
-        """Give the count of added tasks its lifetime. size: the size of the header, if it is set."""
+    def keep_added(self) -> None:
+        """Give the count of added tasks its lifetime."""
         with suppress(KeyError):  # the chord has ended
-            self._fields.expire(self._key("added"), self._added_seconds(size))
+            self._fields.expire(self._key("added"), self._seconds)
 
     def add_part(
         self,
@@ -148,7 +161,6 @@ class ChordRecords:
         return self._write_and_prolong(
             [*guards, (self.parts.name, key, []), self._guard("sent", None), self._guard("size", progress.size)],
             [*changes, (self.parts.name, key, [part], checked_ttl(self._seconds))],
-            progress.size,
         )
 
     # The end
@@ -183,19 +195,16 @@ class ChordRecords:
 
     # Lifetimes
 
-    def _write_and_prolong(self, guards: list[DictGuard], changes: list[DictChange], size: int | None) -> bool:
+    def _write_and_prolong(self, guards: list[DictGuard], changes: list[DictChange]) -> bool:
         seconds = checked_ttl(self._seconds)
         results, header_key, _ = self._header
         expiries: list[DictExpiry] = [
             (self.parts.name, [], seconds),
             (self._fields.name, [self._key("size")], seconds),
-            (self._fields.name, [self._key("added")], checked_ttl(self._added_seconds(size))),
+            (self._fields.name, [self._key("added")], seconds),
             (results.name, [header_key], checked_ttl(self._header_seconds())),
         ]
         return self._writer.write(self.store, guards, changes, expiries)
-
-    def _added_seconds(self, size: int | None) -> float | None:
-        return self._seconds + SIZE_WAIT_SECONDS if self._seconds is not None and size is None else self._seconds
 
     def _header_seconds(self) -> float | None:
         """Return the time to live of the saved header. Users may restore it, so it lasts at least as long as a

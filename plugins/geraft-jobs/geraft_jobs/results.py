@@ -7,9 +7,9 @@ app = Celery("shop", broker="geraft:///srv/shop/n1", backend="geraft:///srv/shop
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cached_property, partial, wraps
+from functools import cache, cached_property, partial, wraps
 from math import inf
 from time import monotonic, sleep
 from typing import Any, NamedTuple, TypeVar
@@ -22,6 +22,7 @@ from celery.result import GroupResult, ResultSet
 from celery.utils.functional import _regen
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
+from kombu.utils.functional import LRUCache
 
 from geraft.calls.timeouts import name_limit
 from geraft.common.urls import without_secrets
@@ -47,6 +48,10 @@ CALL_SECONDS = 10.0
 """Default time limit of a call, long enough for an election."""
 CAUSE_CHARACTERS = 500
 """Number of characters that are kept of an error's text if the whole error is too large to store."""
+CHORD_STARTS_MAX = 1000
+"""Number of unfinished headers whose start a backend records. A header that could not be sent is never finished."""
+EXPIRY_MARGIN = 0.9
+"""The part of a lifetime after which a record may have expired, because the cluster's clock may be faster."""
 
 _get_deadline: ContextVar[float | None] = ContextVar("get_deadline", default=None)
 """The deadline of the running get(); inf without a timeout. It also applies when Celery reads the results of parent
@@ -101,6 +106,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         the expected value of its compare-and-set."""
         self._last_chord = "", Progress()
         """Id and progress of the chord to which this backend last added a result or a task."""
+        self._chord_starts = LRUCache(CHORD_STARTS_MAX)
+        """The times at which this backend began to send the chords whose size it has yet to set, by id."""
         self._chord_writer = ChordWriter()
         adapt_get(app.AsyncResult)
 
@@ -395,19 +402,34 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return ChordRecords(self.store, self._chord_writer, self._name, group, self._chord_seconds, header)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._write(lambda: self._chord(group_id).set_size(chord_size))
+        began_at = self._chord_starts.pop(group_id, inf)
+
+        @cache  # a repeated write must store the same size
+        def size() -> int:
+            may_have_expired = monotonic() - began_at > EXPIRY_MARGIN * (self._chord_seconds or inf)
+            return chord_size + (self._chord(group_id).expired_additions() if may_have_expired else 0)
+
+        self._write(lambda: self._chord(group_id).set_size(size()))
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
         seconds = outages.UNLIMITED_SECONDS if outages.is_worker() else None
-        with raising(BackendStoreError):
-            outages.complete(lambda: self._chord(group_id).count_added(seconds))
+        is_early = True
+
+        def count() -> None:
+            nonlocal is_early
+            records = self._chord(group_id)
+            while (progress := self._expected_progress(records)).size is None:
+                if records.count_early(progress, seconds):
+                    return
+            is_early, self._last_chord = False, (group_id, progress)
+            records.count_added(seconds)
 
         def keep() -> None:
-            records = self._chord(group_id)
-            progress = self._expected_progress(records)
-            self._last_chord = group_id, progress
-            records.keep_added(progress.size)
+            if not is_early:
+                self._chord(group_id).keep_added()
 
+        with raising(BackendStoreError):
+            outages.complete(count)
         self._write(keep)
 
     def _expected_progress(self, records: ChordRecords) -> Progress:
@@ -417,9 +439,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         """Begin a chord, and store the nesting of its header results if the header contains groups."""
-        with suppress(NothingHappened, OutcomeUnknown):  # the calls that send the header report an outage
-            store_at(self.place, CALL_SECONDS_MIN)
-            self._chord(header_result_args[0]).remove_abandoned_count()
+        self._chord_starts[header_result_args[0]] = monotonic()
         if not isinstance(header_result_args[1], _regen):
             header = self.app.GroupResult(*header_result_args)
             if any(isinstance(one, GroupResult) for one in header.results):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ pytest.importorskip("celery")
 from celery import Celery, chord, signals
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, SoftTimeLimitExceeded
+from celery.exceptions import BackendGetMetaError, ChordError, SoftTimeLimitExceeded
 from geraft_jobs import chord_records, waiting
 from geraft_jobs.chord_ending import ChordEnding
 from geraft_jobs.results import GeraftBackend
@@ -72,6 +73,10 @@ class Site:
             backend.mark_as_failure(f"t{number}", result, request=self.request(number))
         else:
             backend.mark_as_done(f"t{number}", number if result is None else result, self.request(number))
+
+    def begin(self) -> None:
+        """Begin to send a header without groups."""
+        self.app.backend.apply_chord(("g", [self.app.AsyncResult("t0")]), self.body)
 
     def nest(self, count: int) -> None:
         """Give the header this many tasks, all but the first in a group."""
@@ -318,23 +323,45 @@ def test_size_that_comes_late_prolongs_the_earlier_records(site: Site) -> None:
 
 
 @pytest.mark.parametrize("has_adding_task_ended", [False, True])
-def test_added_task_still_counts_after_a_pause_before_the_size(site: Site, has_adding_task_ended: bool) -> None:
+@pytest.mark.parametrize("adds_again", [False, True])
+def test_added_task_still_counts_after_a_pause_before_the_size(
+    site: Site, monkeypatch: pytest.MonkeyPatch, has_adding_task_ended: bool, adds_again: bool
+) -> None:
+    site.begin()
     site.app.backend.add_to_chord("g", None)
     if has_adding_task_ended:
         site.end(0)
     site.cluster.pass_time(50 * EXPIRES)  # the generator of the header pauses
+    monkeypatch.setattr("geraft_jobs.results.monotonic", lambda: monotonic() + 50 * EXPIRES)
+    if adds_again:
+        site.app.backend.add_to_chord("g", None)
     site.app.backend.set_chord_size("g", 2)
-    for number in range(has_adding_task_ended, 3):
+    numbers = list(range(3 + adds_again))
+    for number in numbers[has_adding_task_ended:]:
         assert sent(site.broker) == []
         site.end(number)
-    assert sent(site.broker) == ([] if has_adding_task_ended else ["([0, 1, 2],)"])
+    assert sent(site.broker) == ([] if has_adding_task_ended else [f"({numbers},)"])
+
+
+@with_prolonging
+def test_added_task_counts_once_in_a_slow_header_without_a_pause(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.begin()
+    site.app.backend.add_to_chord("g", None)
+    for number in range(3):
+        site.cluster.pass_time(0.8 * EXPIRES)
+        site.end(number)
+    monkeypatch.setattr("geraft_jobs.results.monotonic", lambda: monotonic() + 2.4 * EXPIRES)
+    site.app.backend.set_chord_size("g", 3)
+    site.end(3)
+    assert sent(site.broker) == ["([0, 1, 2, 3],)"]
 
 
 @pytest.mark.parametrize("is_abandoned", [True, False])
 def test_chord_with_a_reused_id_counts_only_added_tasks_that_can_still_end(site: Site, is_abandoned: bool) -> None:
+    site.begin()
     site.app.backend.add_to_chord("g", None)  # the sender then fails, so the size never comes
-    site.cluster.pass_time(EXPIRES + 1 if is_abandoned else EXPIRES - 10)
-    site.app.backend.apply_chord(("g", [site.app.AsyncResult("t0")]), site.body)
+    site.cluster.pass_time(EXPIRES + 1 if is_abandoned else EXPIRES - 20)
+    site.begin()
     site.app.backend.set_chord_size("g", 1)
     site.end(0)
     if not is_abandoned:
@@ -343,25 +370,34 @@ def test_chord_with_a_reused_id_counts_only_added_tasks_that_can_still_end(site:
     assert sent(site.broker) == ["([0],)" if is_abandoned else "([0, 1],)"]
 
 
-def test_chord_that_is_applied_again_keeps_its_added_tasks(site: Site) -> None:
-    site.app.backend.set_chord_size("g", 1)
+@pytest.mark.parametrize("other", ["task", "size"])
+def test_added_task_counts_if_another_write_comes_between(
+    site: Site, monkeypatch: pytest.MonkeyPatch, other: str
+) -> None:
+    count_early, backend = chord_records.ChordRecords.count_early, site.new_backend()
+
+    def after_other_write(*arguments: Any) -> bool:
+        monkeypatch.setattr(chord_records.ChordRecords, "count_early", count_early)
+        backend.add_to_chord("g", None) if other == "task" else backend.set_chord_size("g", 2)
+        return count_early(*arguments)
+
+    monkeypatch.setattr(chord_records.ChordRecords, "count_early", after_other_write)
     site.app.backend.add_to_chord("g", None)
-    site.app.backend.apply_chord(("g", [site.app.AsyncResult("t0")]), site.body)
+    fields = site.store.dict("celery chords").copy()
+    assert fields == ({"g added": 2, "g early": 2} if other == "task" else {"g added": 1, "g size": 2})
+
+
+def test_sender_of_a_flat_header_writes_only_the_size(site: Site) -> None:
+    site.app.backend.set_chord_size("earlier", 1)  # it finds out the feature level
+    assert site.cluster.calls_of(site.begin) == (0, 0)
+    assert site.cluster.calls_of(lambda: site.app.backend.set_chord_size("g", 1)) == (1, 0)
+
+
+def test_abandoned_chord_with_a_size_keeps_no_count_of_added_tasks(site: Site) -> None:
+    site.app.backend.add_to_chord("g", None)
     site.app.backend.set_chord_size("g", 1)
-    site.end(0)
-    site.end(1)
-    assert sent(site.broker) == ["([0, 1],)"]
-
-
-def test_start_of_a_chord_leaves_the_report_of_an_outage_to_the_broker(site: Site) -> None:
-    def store() -> None:
-        raise NoLeader("the cluster is down")
-
-    site.app.conf.result_backend_transport_options = {"store": store}
-    backend = site.new_backend()
-    backend.apply_chord(("g", [site.app.AsyncResult("t0")]), site.body)
-    with pytest.raises(BackendStoreError, match="the cluster is down"):
-        backend.set_chord_size("g", 1)
+    site.cluster.pass_time(EXPIRES + 1)
+    assert site.records() == []
 
 
 def test_count_of_added_tasks_expires_if_the_size_never_comes(site: Site) -> None:
