@@ -28,8 +28,9 @@ from geraft_django.storage import GeraftStorage
 import geraft.db
 from geraft.admin.site_databases import SiteDatabases
 from geraft.cli import main, run_for_site
+from geraft.objects.values import ClassMismatch
 from geraft.sites import Site
-from geraft.structures import Structures
+from geraft.structures import Dict, Structures
 from geraft.testing.cluster import free_addresses
 from geraft.web import SiteNames
 
@@ -262,6 +263,19 @@ def test_failed_task_of_another_application_stays_while_the_own_has_none(
         call_command("geraft", "tasks", "forget", "--all")
     call_command("geraft", "tasks", "forget", "--all", "--task", "send")
     assert capsys.readouterr().out == "forgotten: 1\n"
+
+
+def test_application_counts_if_the_class_of_its_result_is_unknown(
+    fail_task: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def undecodable(_: Any) -> None:
+        raise ClassMismatch("this process has not imported the class")
+
+    fail_task("blog")
+    store().dict("shop results")["a" * 24] = [None, ""]
+    monkeypatch.setattr(Dict, "values", undecodable)
+    with pytest.raises(click.UsageError, match=r"--app is required: .*: 'blog', 'shop'$"):
+        call_command("geraft", "tasks", "forget", "--all")
 
 
 def add_dead_letter(application: str) -> Any:

@@ -113,12 +113,12 @@ class Overview:
             return False
 
     def _has_results(self, app: str) -> bool:
-        """Return whether the first value in the dict of the application's results has the form of a result."""
-        with suppress(*UNDECODABLE):
-            match next(iter(Records(self._store, app).results.values()), None):
-                case [_, str()]:
-                    return True
-        return False
+        """Return whether the first value in the dict of the application's results may be the result of a run."""
+        try:
+            first = next(iter(Records(self._store, app).results.values()), None)
+        except UNDECODABLE:
+            return True
+        return isinstance(first, list) and len(first) == 2 and isinstance(first[1], str)
 
     def _is_in_use(self, app: str) -> bool:
         """Return whether a binding of the Celery application leads to a queue with messages, or to a recent worker.

@@ -65,8 +65,8 @@ def tasks() -> None:
     alone, unless --kind or --app selects them. Other tasks do not record their site. So under both commands, --all
     without --app first prints their applications, and asks at a terminal. `forget` refuses instead if several
     applications of one kind are in use, unless --task selects tasks of only one. A Celery application is in use while
-    it has a message or a worker, and for up to ten minutes after its last worker. An application of geraft_jobs.task is
-    in use while the cluster has a record of one of its runs.
+    one of its declared queues has a message, and for ten minutes after a worker with remote control has run. An
+    application of geraft_jobs.task is in use while the cluster has a record of one of its runs.
 
     \b
     Example
