@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from time import monotonic
+from time import monotonic, time
 from typing import Any, NamedTuple
 
 from geraft.errors import FeatureLevelTooLow
@@ -39,17 +39,23 @@ class Progress(NamedTuple):
 
     size: the number of tasks in the header. Celery sets it just before it sends the last of them.
     added: the number of tasks that joined the header later.
-    early: how many tasks joined before the size was set. It outlasts `added`, which may expire while a generator of the
-    header pauses. The size would then make an incomplete header look complete.
+    early: the history of `added` until the size is set. That count may expire while a generator of the header pauses,
+    and the size would then make an incomplete header look complete. For each time that the count began at zero, this
+    list has its last value and the Unix time of that value.
     reporter: the id of the header task that reports the chord's error.
     sent: whether the body was sent or the error was reported.
     """
 
     size: int | None = None
     added: int = 0
-    early: int = 0
+    early: Sequence[Any] = ()
     reporter: str | None = None
     sent: bool = False
+
+    @property
+    def expired_counts(self) -> Sequence[Any]:
+        """The items of `early` that no longer count in `added`."""
+        return self.early[:-1] if self.added else self.early
 
 
 class ChordWriter:
@@ -103,14 +109,24 @@ class ChordRecords:
 
     # The header
 
-    def set_size(self, size: int) -> None:
-        earlier_end = [self._removal("sent"), self._removal("reporter")]  # the same chord may be applied again
-        self._write_and_prolong([], [*earlier_end, self._removal("early"), self._change("size", size)])
+    def set_size(self, size: int, began_at: float) -> None:
+        """Set the size, and restore the counts of added tasks that have expired since the header began.
 
-    def expired_additions(self) -> int:
-        """Return how many tasks have joined the header, but no longer count in `added`. The size must include them."""
-        progress = self.progress()
-        return max(progress.early - progress.added, 0)
+        began_at: the Unix time at which the sender began the header. Older counts belong to an abandoned chord with the
+        same id. They are at least one period older, so the clocks of the machines may differ by half a period.
+        """
+        earlier_end = [self._removal("sent"), self._removal("reporter")]  # the same chord may be applied again
+        changes = [*earlier_end, self._removal("early"), self._change("size", size)]
+        if self._write_and_prolong([self._guard("early", None)], changes):
+            return
+        self.keep_added()  # the count must not expire after it is read, nor before the size below feature level 7
+        while True:
+            progress = self.progress()
+            expired = sum(count for count, at in progress.expired_counts if at > began_at - (self._seconds or 0) / 2)
+            guards = self._count_guards(progress) if expired else []
+            restored = [self._change("added", progress.added + expired)] if expired else []
+            if self._write_and_prolong(guards, [*changes, *restored]):
+                return
 
     def save_header(self, encoded: Any) -> None:
         results, key, _ = self._header
@@ -121,15 +137,12 @@ class ChordRecords:
 
         Returns False, and counts nothing, if `progress` is out of date.
         """
-        guards = [
-            self._guard("size", None),
-            self._guard("added", progress.added or None),
-            self._guard("early", progress.early or None),
-        ]
-        early_seconds = checked_ttl(None if self._seconds is None else self._seconds + SIZE_WAIT_SECONDS)
-        early: DictChange = self._fields.name, self._key("early"), [progress.early + 1], early_seconds
-        store = self.store.with_options(timeout_seconds=timeout_seconds)
-        return call_store(store.dicts_change, guards, [self._change("added", progress.added + 1), early])
+        guards = [self._guard("size", None), *self._count_guards(progress)]
+        added = progress.added + 1
+        history = [*progress.expired_counts, [added, time()]]
+        seconds = checked_ttl(None if self._seconds is None else self._seconds + SIZE_WAIT_SECONDS)
+        changes = [self._change("added", added), (self._fields.name, self._key("early"), [history], seconds)]
+        return call_store(self.store.with_options(timeout_seconds=timeout_seconds).dicts_change, guards, changes)
 
     def count_added(self, timeout_seconds: float | None) -> None:
         """Count a task that joins the header after the size is set. Must not be repeated.
@@ -220,6 +233,10 @@ class ChordRecords:
     def _guard(self, field: str, value: Any) -> DictGuard:
         """Return the condition that the field has this value; with None, that it is missing."""
         return self._fields.name, self._key(field), [] if value is None else [value]
+
+    def _count_guards(self, progress: Progress) -> list[DictGuard]:
+        """Return the conditions that the counts of added tasks are still those of `progress`."""
+        return [self._guard("added", progress.added or None), self._guard("early", progress.early or None)]
 
     def _change(self, field: str, value: Any) -> DictChange:
         return self._fields.name, self._key(field), [value], checked_ttl(self._seconds)

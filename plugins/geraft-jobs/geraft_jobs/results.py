@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cache, cached_property, partial, wraps
+from functools import cached_property, partial, wraps
 from math import inf
-from time import monotonic, sleep
+from time import monotonic, sleep, time
 from typing import Any, NamedTuple, TypeVar
 
 from celery import states
@@ -50,8 +50,6 @@ CAUSE_CHARACTERS = 500
 """Number of characters that are kept of an error's text if the whole error is too large to store."""
 CHORD_STARTS_MAX = 1000
 """Number of unfinished headers whose start a backend records. A header that could not be sent is never finished."""
-EXPIRY_MARGIN = 0.9
-"""The part of a lifetime after which a record may have expired, because the cluster's clock may be faster."""
 
 _get_deadline: ContextVar[float | None] = ContextVar("get_deadline", default=None)
 """The deadline of the running get(); inf without a timeout. It also applies when Celery reads the results of parent
@@ -107,7 +105,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._last_chord = "", Progress()
         """Id and progress of the chord to which this backend last added a result or a task."""
         self._chord_starts = LRUCache(CHORD_STARTS_MAX)
-        """The times at which this backend began to send the chords whose size it has yet to set, by id."""
+        """The Unix times at which this backend began to send the chords whose size it has yet to set, by id."""
         self._chord_writer = ChordWriter()
         adapt_get(app.AsyncResult)
 
@@ -402,14 +400,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return ChordRecords(self.store, self._chord_writer, self._name, group, self._chord_seconds, header)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        began_at = self._chord_starts.pop(group_id, inf)
-
-        @cache  # a repeated write must store the same size
-        def size() -> int:
-            may_have_expired = monotonic() - began_at > EXPIRY_MARGIN * (self._chord_seconds or inf)
-            return chord_size + (self._chord(group_id).expired_additions() if may_have_expired else 0)
-
-        self._write(lambda: self._chord(group_id).set_size(size()))
+        began_at = self._chord_starts.pop(group_id, time())
+        self._write(lambda: self._chord(group_id).set_size(chord_size, began_at))
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
         seconds = outages.UNLIMITED_SECONDS if outages.is_worker() else None
@@ -439,7 +431,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         """Begin a chord, and store the nesting of its header results if the header contains groups."""
-        self._chord_starts[header_result_args[0]] = monotonic()
+        self._chord_starts[header_result_args[0]] = time()
         if not isinstance(header_result_args[1], _regen):
             header = self.app.GroupResult(*header_result_args)
             if any(isinstance(one, GroupResult) for one in header.results):

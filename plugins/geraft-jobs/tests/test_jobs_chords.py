@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from time import monotonic
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -322,52 +322,111 @@ def test_size_that_comes_late_prolongs_the_earlier_records(site: Site) -> None:
     assert sent(site.broker) == ["([0, 1, 2],)"]
 
 
-@pytest.mark.parametrize("has_adding_task_ended", [False, True])
-@pytest.mark.parametrize("adds_again", [False, True])
-def test_added_task_still_counts_after_a_pause_before_the_size(
-    site: Site, monkeypatch: pytest.MonkeyPatch, has_adding_task_ended: bool, adds_again: bool
+@pytest.fixture
+def pass_time(site: Site, monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """A function that lets time pass for the cluster, the sender and the workers."""
+    now = 0.0
+    for module in "results", "chord_records":
+        monkeypatch.setattr(f"geraft_jobs.{module}.time", lambda: now)
+
+    def advance(seconds: float) -> None:
+        nonlocal now
+        now += seconds
+        site.cluster.pass_time(seconds)
+
+    return advance
+
+
+def assert_body_follows(site: Site, numbers: range) -> None:
+    """End these tasks, and check that only the last one sends the body, with the results of all tasks up to it."""
+    for number in numbers:
+        assert sent(site.broker) == []
+        site.end(number)
+    assert sent(site.broker) == [f"({list(range(numbers.stop))},)"]
+
+
+@pytest.mark.parametrize("additions", [(2, 0), (1, 1), (1, 2, 0)], ids=str)
+def test_added_tasks_still_count_after_pauses_before_the_size(
+    site: Site, pass_time: Callable[[float], None], additions: tuple[int, ...]
+) -> None:
+    site.begin()
+    for number, count in enumerate(additions):
+        pass_time(50 * EXPIRES if number else 0)  # the generator of the header pauses
+        for _ in range(count):
+            site.app.backend.add_to_chord("g", None)
+    site.app.backend.set_chord_size("g", 2)
+    assert_body_follows(site, range(2 + sum(additions)))
+
+
+def test_body_does_not_run_without_the_result_that_expired_in_a_pause(
+    site: Site, pass_time: Callable[[float], None]
 ) -> None:
     site.begin()
     site.app.backend.add_to_chord("g", None)
-    if has_adding_task_ended:
-        site.end(0)
-    site.cluster.pass_time(50 * EXPIRES)  # the generator of the header pauses
-    monkeypatch.setattr("geraft_jobs.results.monotonic", lambda: monotonic() + 50 * EXPIRES)
-    if adds_again:
-        site.app.backend.add_to_chord("g", None)
+    site.end(0)
+    pass_time(50 * EXPIRES)
     site.app.backend.set_chord_size("g", 2)
-    numbers = list(range(3 + adds_again))
-    for number in numbers[has_adding_task_ended:]:
-        assert sent(site.broker) == []
-        site.end(number)
-    assert sent(site.broker) == ([] if has_adding_task_ended else [f"({numbers},)"])
+    site.end(1)
+    site.end(2)
+    assert sent(site.broker) == []
+
+
+def test_count_of_added_tasks_lasts_as_long_as_the_size(site: Site, pass_time: Callable[[float], None]) -> None:
+    site.begin()
+    site.app.backend.add_to_chord("g", None)
+    pass_time(0.6 * EXPIRES)
+    site.app.backend.set_chord_size("g", 2)
+    pass_time(0.6 * EXPIRES)
+    assert_body_follows(site, range(3))
 
 
 @with_prolonging
-def test_added_task_counts_once_in_a_slow_header_without_a_pause(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_added_task_counts_once_in_a_slow_header_without_a_pause(
+    site: Site, pass_time: Callable[[float], None]
+) -> None:
     site.begin()
     site.app.backend.add_to_chord("g", None)
     for number in range(3):
-        site.cluster.pass_time(0.8 * EXPIRES)
+        pass_time(0.8 * EXPIRES)
         site.end(number)
-    monkeypatch.setattr("geraft_jobs.results.monotonic", lambda: monotonic() + 2.4 * EXPIRES)
     site.app.backend.set_chord_size("g", 3)
-    site.end(3)
-    assert sent(site.broker) == ["([0, 1, 2, 3],)"]
+    assert_body_follows(site, range(3, 4))
 
 
-@pytest.mark.parametrize("is_abandoned", [True, False])
-def test_chord_with_a_reused_id_counts_only_added_tasks_that_can_still_end(site: Site, is_abandoned: bool) -> None:
+@pytest.mark.parametrize("adds", [False, True])
+@pytest.mark.parametrize("header_seconds", [0, 2 * EXPIRES])
+def test_chord_with_a_reused_id_does_not_wait_for_tasks_of_an_abandoned_one(
+    site: Site, pass_time: Callable[[float], None], adds: bool, header_seconds: float
+) -> None:
     site.begin()
     site.app.backend.add_to_chord("g", None)  # the sender then fails, so the size never comes
-    site.cluster.pass_time(EXPIRES + 1 if is_abandoned else EXPIRES - 20)
+    pass_time(EXPIRES + 1)
     site.begin()
+    if adds:
+        site.app.backend.add_to_chord("g", None)
+    pass_time(header_seconds)
     site.app.backend.set_chord_size("g", 1)
-    site.end(0)
-    if not is_abandoned:
-        assert sent(site.broker) == []
-        site.end(1)
-    assert sent(site.broker) == ["([0],)" if is_abandoned else "([0, 1],)"]
+    assert_body_follows(site, range(1 + adds))
+
+
+def test_expired_count_is_restored_once_if_a_task_is_added_meanwhile(
+    site: Site, pass_time: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    progress = chord_records.ChordRecords.progress
+
+    def before_other_write(records: chord_records.ChordRecords) -> chord_records.Progress:
+        monkeypatch.setattr(chord_records.ChordRecords, "progress", progress)
+        found = progress(records)
+        site.new_backend().add_to_chord("g", None)
+        return found
+
+    site.begin()
+    site.app.backend.add_to_chord("g", None)
+    pass_time(2 * EXPIRES)
+    monkeypatch.setattr(chord_records.ChordRecords, "progress", before_other_write)
+    for _ in range(2):  # an outage may repeat the write
+        site.app.backend.set_chord_size("g", 1)
+    assert_body_follows(site, range(3))
 
 
 @pytest.mark.parametrize("other", ["task", "size"])
@@ -384,7 +443,7 @@ def test_added_task_counts_if_another_write_comes_between(
     monkeypatch.setattr(chord_records.ChordRecords, "count_early", after_other_write)
     site.app.backend.add_to_chord("g", None)
     fields = site.store.dict("celery chords").copy()
-    assert fields == ({"g added": 2, "g early": 2} if other == "task" else {"g added": 1, "g size": 2})
+    assert fields == ({"g added": 2, "g early": [[2, ANY]]} if other == "task" else {"g added": 1, "g size": 2})
 
 
 def test_sender_of_a_flat_header_writes_only_the_size(site: Site) -> None:
