@@ -144,12 +144,13 @@ class ChordRecords:
         changes = [self._change("added", added), (self._fields.name, self._key("early"), [history], seconds)]
         return call_store(self.store.with_options(timeout_seconds=timeout_seconds).dicts_change, guards, changes)
 
-    def count_added(self, timeout_seconds: float | None) -> None:
+    def count_added(self, timeout_seconds: float | None) -> bool:
         """Count a task that joins the header after the size is set. Must not be repeated.
 
-        Call keep_added() afterwards.
+        Returns whether the count is new, so that keep_added() must follow. An older count lasts as long as the size.
         """
-        self.store.with_options(timeout_seconds=timeout_seconds).dict(self._fields.name).incr(self._key("added"))
+        fields = self.store.with_options(timeout_seconds=timeout_seconds).dict(self._fields.name)
+        return bool(fields.incr(self._key("added")) == 1)
 
     def keep_added(self) -> None:
         """Give the count of added tasks its lifetime."""

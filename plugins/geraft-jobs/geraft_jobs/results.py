@@ -405,19 +405,19 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
         seconds = outages.UNLIMITED_SECONDS if outages.is_worker() else None
-        is_early = True
+        needs_lifetime = False
 
         def count() -> None:
-            nonlocal is_early
+            nonlocal needs_lifetime
             records = self._chord(group_id)
             while (progress := self._expected_progress(records)).size is None:
                 if records.count_early(progress, seconds):
                     return
-            is_early, self._last_chord = False, (group_id, progress)
-            records.count_added(seconds)
+            self._last_chord = group_id, progress
+            needs_lifetime = records.count_added(seconds)
 
         def keep() -> None:
-            if not is_early:
+            if needs_lifetime:
                 self._chord(group_id).keep_added()
 
         with raising(BackendStoreError):

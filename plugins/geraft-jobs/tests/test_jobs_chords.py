@@ -452,6 +452,16 @@ def test_sender_of_a_flat_header_writes_only_the_size(site: Site) -> None:
     assert site.cluster.calls_of(lambda: site.app.backend.set_chord_size("g", 1)) == (1, 0)
 
 
+def test_further_added_task_costs_one_write_and_keeps_the_lifetime_of_the_count(site: Site) -> None:
+    site.app.backend.set_chord_size("g", 1)
+    site.app.backend.add_to_chord("g", None)
+    assert site.cluster.calls_of(lambda: site.app.backend.add_to_chord("g", None)) == (1, 0)
+    site.cluster.pass_time(0.9 * EXPIRES)
+    assert site.store.dict("celery chords").copy() == {"g size": 1, "g added": 2}
+    site.cluster.pass_time(0.2 * EXPIRES)
+    assert site.records() == []
+
+
 def test_abandoned_chord_with_a_size_keeps_no_count_of_added_tasks(site: Site) -> None:
     site.app.backend.add_to_chord("g", None)
     site.app.backend.set_chord_size("g", 1)
