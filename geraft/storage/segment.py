@@ -289,15 +289,14 @@ class Window:
     def may_be_torn(self, start: int, end: int) -> bool:
         """Whether a crash during a write of the bytes [start, end) could have left the present contents.
 
-        A sector that was not fully written still ends with zeros. A complete one may end with zeros as well, so False
-        is certain, while True only means that a torn write is possible.
+        A sector that was not fully written has only zeros from the first missing byte to its end. A complete one may
+        end with zeros as well, so False is certain, while True only means that a torn write is possible.
         """
-        position = start
-        while position < end:
-            border = min((position // SECTOR_BYTES + 1) * SECTOR_BYTES, end)
-            if self.read(border - 1, 1) in (b"", b"\0"):
+        for sector in range(start // SECTOR_BYTES * SECTOR_BYTES, end, SECTOR_BYTES):
+            sector_end = sector + SECTOR_BYTES
+            last_byte = min(sector_end, end) - 1
+            if not any(self.read(last_byte, sector_end - last_byte)):
                 return True
-            position = border
         return False
 
 

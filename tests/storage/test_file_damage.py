@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import shutil
@@ -14,7 +15,7 @@ from storage_damage import fill
 from geraft.core.entries import Ballot
 from geraft.errors import StorageCorrupt, StorageError, StorageFormatTooNew
 from geraft.storage import FileStorage, Identity, StoredState
-from geraft.storage.segment import HEAD_BYTES, HEADER_BYTES, STEP_MAGIC, Window, open_segment
+from geraft.storage.segment import HEAD_BYTES, HEADER_BYTES, SECTOR_BYTES, STEP_MAGIC, Window, open_segment
 from geraft.testing.storage_suite import Entry, commands, entries_of, membership, snapshot_of
 
 Content = tuple[StoredState, list[Entry]]
@@ -215,3 +216,38 @@ def test_damaged_last_step_is_distinguished_from_a_torn_write(
     for offset in rng.sample(range(start // 512 * 512 + 512, end - 512, 512), 15):
         copy = damaged_copy(path, tmp_path / "copy", "00000001.log", offset, bytes(512))
         assert content_of(copy) == before, "one sector was not written"
+
+
+@pytest.fixture
+def store_with_zero_in_its_last_head(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, int]:
+    """A crashed store whose last head ends with a zero, as one in 256 does, and the offset of that head."""
+    # The head ends with a checksum, which depends on the random id of the log.
+    monkeypatch.setattr(os, "urandom", random.Random(1).randbytes)
+    storage = FileStorage(tmp_path / "log")
+    storage.open()
+    monkeypatch.undo()
+    storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
+    for index in range(2, 5000):
+        start = storage._offset
+        storage.write(None, [commands(1, index, index, 100)])
+        head = Window(open_segment(str(tmp_path / "log"), 1)).head_at(start)
+        assert head is not None
+        if head.checksum >> 24 == 0 and start // SECTOR_BYTES == head.end // SECTOR_BYTES:
+            break
+    else:
+        pytest.fail("no head ends with a zero")
+    shutil.copytree(tmp_path / "log", tmp_path / "crash")
+    storage.close()
+    return tmp_path / "crash", start
+
+
+def test_damaged_head_that_ends_with_a_zero_is_no_torn_write(
+    store_with_zero_in_its_last_head: tuple[Path, int], tmp_path: Path
+) -> None:
+    path, start = store_with_zero_in_its_last_head
+    original = (path / "00000001.log").read_bytes()
+    assert original[start + HEAD_BYTES - 1] == 0
+    for offset in range(start, start + HEAD_BYTES):
+        copy = damaged_copy(path, tmp_path / "copy", "00000001.log", offset, bytes([original[offset] ^ 1]))
+        with pytest.raises(StorageCorrupt, match=rf"damaged at byte {start}: the last write record"):
+            content_of(copy)
