@@ -94,7 +94,8 @@ def test_rule_30_lost_segment_is_an_error_that_names_the_last_reachable_moment(s
     if fault == "missing":
         segment.unlink()
     else:
-        segment.write_bytes(segment.read_bytes()[:-1] + b"?")
+        content = segment.read_bytes()
+        segment.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
     with pytest.raises(Failed, match=f"is incomplete: .* {fault}. The last reachable moment") as raised:
         site.export(at)
     assert site.export(str(raised.value).rpartition("--at ")[2]) == [0]
