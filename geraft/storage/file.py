@@ -41,7 +41,6 @@ from geraft.storage.disk import RESTORE_ADVICE, DiskStorage, advice_for
 from geraft.storage.segment import (
     FILE_NAME,
     FORMAT_VERSION,
-    HEAD_BYTES,
     HEADER_BYTES,
     LOCK_NAME,
     Head,
@@ -570,7 +569,9 @@ class FileStorage(DiskStorage):
                 offset,
             )
             segment.cut_off(offset)
-        write_all(segment.descriptor, [window.read(last.offset, last.end - last.offset)], last.offset)
+        last_bytes = last.end - last.offset
+        padded = window.read(last.offset, last_bytes).ljust(last_bytes, b"\0")  # the file may end within the padding
+        write_all(segment.descriptor, [padded], last.offset)
         sync_file(segment.descriptor)
         self._offset, self._previous, self._closed_by_step = last.end, last.checksum, first_step.closed
         self._begins_at = 0
@@ -584,10 +585,9 @@ class FileStorage(DiskStorage):
         """
         used_bytes = window.used_after(offset)
         if used_bytes:
-            end = offset + HEAD_BYTES if head is None else head.last_byte + 1
             if window.step_follows(offset):
                 raise window.segment.damaged(offset, "a write record before the last one is damaged")
-            if not window.may_be_torn(offset, end):
+            if not window.may_be_torn(offset, head):
                 raise window.segment.damaged(offset, "the last write record has damage that a crash can't cause")
         return used_bytes
 

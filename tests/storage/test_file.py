@@ -353,6 +353,27 @@ def test_torn_write_is_dropped_and_logged(tmp_path: Path, caplog: pytest.LogCapt
     assert not caplog.records
 
 
+def test_write_without_its_padding_is_completed_at_open(tmp_path: Path) -> None:
+    """Otherwise the next segment would record an end that this one reaches only by a further write."""
+    storage = written(tmp_path / "log", 10, segment_bytes=1_000_000)
+    end = storage._offset
+    shutil.copytree(tmp_path / "log", tmp_path / "copy")
+    storage.close()
+    cut = tmp_path / "copy" / "00000001.log"
+    cut.write_bytes(cut.read_bytes().rstrip(b"\0"))
+    assert cut.stat().st_size < end
+    storage = FileStorage(tmp_path / "copy", segment_bytes=1024)
+    assert storage.open().last_entry == EntryId(1, 10)
+    opened = cut.read_bytes()
+    storage.write(None, [commands(1, 11, 11)])
+    storage.close()
+    assert len(segments(tmp_path / "copy")) == 2
+    cut.write_bytes(opened)  # a full disk has prevented the record that names the next segment
+    storage.open()
+    assert entry_ids(storage.read(1, 11, UNLIMITED)) == [(1, index) for index in range(1, 12)]
+    storage.close()
+
+
 # Errors of the disk -------------------------------------------------------------------------------------------------
 
 

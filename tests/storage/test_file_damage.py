@@ -15,7 +15,7 @@ from storage_damage import fill
 from geraft.core.entries import Ballot
 from geraft.errors import StorageCorrupt, StorageError, StorageFormatTooNew
 from geraft.storage import FileStorage, Identity, StoredState
-from geraft.storage.segment import HEAD_BYTES, HEADER_BYTES, SECTOR_BYTES, STEP_MAGIC, Window, open_segment
+from geraft.storage.segment import ALIGNMENT, HEAD_BYTES, HEADER_BYTES, SECTOR_BYTES, STEP_MAGIC, Window, open_segment
 from geraft.testing.storage_suite import Entry, commands, entries_of, membership, snapshot_of
 
 Content = tuple[StoredState, list[Entry]]
@@ -218,15 +218,21 @@ def test_damaged_last_step_is_distinguished_from_a_torn_write(
         assert content_of(copy) == before, "one sector was not written"
 
 
+def initialised(path: Path) -> FileStorage:
+    """Return an open store with one entry."""
+    storage = FileStorage(path)
+    storage.open()
+    storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
+    return storage
+
+
 @pytest.fixture
 def store_with_zero_in_its_last_head(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, int]:
     """A crashed store whose last head ends with a zero, as one in 256 does, and the offset of that head."""
     # The head ends with a checksum, which depends on the random id of the log.
     monkeypatch.setattr(os, "urandom", random.Random(1).randbytes)
-    storage = FileStorage(tmp_path / "log")
-    storage.open()
+    storage = initialised(tmp_path / "log")
     monkeypatch.undo()
-    storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
     for index in range(2, 5000):
         start = storage._offset
         storage.write(None, [commands(1, index, index, 100)])
@@ -251,3 +257,30 @@ def test_damaged_head_that_ends_with_a_zero_is_no_torn_write(
         copy = damaged_copy(path, tmp_path / "copy", "00000001.log", offset, bytes([original[offset] ^ 1]))
         with pytest.raises(StorageCorrupt, match=rf"damaged at byte {start}: the last write record"):
             content_of(copy)
+
+
+@pytest.mark.parametrize("head_bytes_in_sector", range(ALIGNMENT, HEAD_BYTES, ALIGNMENT))
+def test_zeros_in_an_intact_head_do_not_excuse_a_damaged_step(tmp_path: Path, head_bytes_in_sector: int) -> None:
+    """The sizes and the offset in a head end with zeros, and a sector may end there."""
+    storage = initialised(tmp_path / "log")
+    index = 2
+    while (start := storage._offset) % SECTOR_BYTES != SECTOR_BYTES - head_bytes_in_sector:
+        storage.write(None, [commands(1, index, index, index)])
+        index += 1
+    storage.write(Ballot(2, "voted-for-n2"), [])
+    at = (tmp_path / "log" / "00000001.log").read_bytes().index(b"voted-for-n2")
+    copy = damaged_copy(tmp_path / "log", tmp_path / "copy", "00000001.log", at, b"w")
+    storage.close()
+    with pytest.raises(StorageCorrupt, match=rf"damaged at byte {start}: the last write record"):
+        content_of(copy)
+
+
+def test_torn_write_is_dropped_again_if_a_crash_has_erased_only_its_head(tmp_path: Path) -> None:
+    """To truncate a file, the file system overwrites the rest of the block with zeros. That write may be torn too."""
+    storage = initialised(tmp_path / "log")
+    start = storage._offset
+    storage.write(None, [commands(1, 2, 2, 900)])
+    copy = damaged_copy(tmp_path / "log", tmp_path / "copy", "00000001.log", start, bytes(HEAD_BYTES))
+    storage.close()
+    os.truncate(copy / "00000001.log", start + 200)
+    assert content_of(copy)[0].last_entry.index == 1
