@@ -61,8 +61,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> StoppedCluster:
         wait_until("the level has risen", lambda: nodes.status().feature_level >= REFERENCES_LEVEL)
         for table in TABLES:
             query(nodes["n1"], f"CREATE TABLE [{table}] AS SELECT 'row ' || '{table}' AS value")
+            index = nodes["n1"].node.read_index()
             for id in nodes.members:
-                query(nodes[id], f"SELECT * FROM [{table}]")
+                nodes[id].wait_until_applied(index)
                 if table != "after":
                     assert is_reference(directory / id, nodes[id].node.take_snapshot())
                 if table == "before":
