@@ -587,7 +587,7 @@ class FileStorage(DiskStorage):
         if used_bytes:
             if window.step_follows(offset):
                 raise window.segment.damaged(offset, "a write record before the last one is damaged")
-            if not window.may_be_torn(offset, head):
+            if not window.step_may_be_torn(offset, head):
                 raise window.segment.damaged(offset, "the last write record has damage that a crash can't cause")
         return used_bytes
 

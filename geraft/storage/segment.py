@@ -286,20 +286,23 @@ class Window:
             and crc32(packed[: HEAD.size], self.segment.seed).to_bytes(4, "little") == packed[HEAD.size :]
         )
 
-    def may_be_torn(self, offset: int, head: Head | None) -> bool:
+    def step_may_be_torn(self, offset: int, head: Head | None) -> bool:
         """Whether a crash could have left the invalid write record (step) at offset.
+
+        head: the header of the record, if that is intact. Its zeros are then no sign of a torn write.
+        """
+        if head is not None:
+            return self.may_be_torn(offset + HEAD_BYTES, head.last_byte + 1)
+        if not any(self.read(offset, HEAD_BYTES)):
+            return True  # the head was never written, or a crash has interrupted the removal of a torn record
+        return self.may_be_torn(offset, offset + HEAD_BYTES)
+
+    def may_be_torn(self, start: int, end: int) -> bool:
+        """Whether a crash during a write of the bytes [start, end) could have left the present contents.
 
         A sector that was not fully written has only zeros from the first missing byte to its end. A complete one may
         end with zeros as well, so False is certain, while True only means that a torn write is possible.
-
-        head: the header of the record, if that is intact.
         """
-        if head is not None:
-            start, end = offset + HEAD_BYTES, head.last_byte + 1
-        elif any(self.read(offset, HEAD_BYTES)):
-            start, end = offset, offset + HEAD_BYTES
-        else:
-            return True  # the head was never written, or a crash has interrupted the removal of a torn record
         for sector in range(start // SECTOR_BYTES * SECTOR_BYTES, end, SECTOR_BYTES):
             sector_end = sector + SECTOR_BYTES
             last_byte = min(sector_end, end) - 1
