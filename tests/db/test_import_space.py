@@ -110,8 +110,14 @@ def test_import_needs_the_reserve_and_four_times_the_file_on_one_disk(store: Any
     assert store.node.status().databases == () and list((tmp_path / "temporary").iterdir()) == []
     disks.set_free(store, 85)
     assert refusal(store, file) == ""
-    with pytest.raises(Full, match="on n1, 85 MB are free"):  # a single voter also keeps room for its snapshots
-        import_file(store, file)
+
+    def wait_for_reserve(stage: str, sent_bytes: int, _: int) -> None:
+        """A single voter also keeps room for its snapshots. That room grows only as the node applies the pages."""
+        if stage == "sending" and sent_bytes >= 8 * MB:
+            wait_until("the reserve has grown", lambda: store.node.status().disk_reserve_bytes > 85 * MB)
+
+    with pytest.raises(Full, match="on n1, 85 MB are free"):
+        import_file(store, file, on_progress=wait_for_reserve)
     disks.set_free(store, 130)
     assert import_file(store, file) == file.stat().st_size
 
