@@ -127,7 +127,9 @@ def test_only_the_cleanup_needs_the_right_to_delete(
     fsspec.filesystem("s3").pipe_file(f"{url}/2020-01-01T00-00-00.000000Z-1.geraft.temporary", b"half")
     site.follow(url=url, keep_days=0.2 / 86400)
     wait_until("the cleanup fails twice", lambda: len(site.warnings) > 1)
-    assert site.export(site.add_saved(0), "--backup", url) == [0]
+    at = site.add(0)
+    site.add_saved(1)  # The segments must reach beyond `at`, as the next full backup may already be ahead of them.
+    assert site.export(at, "--backup", url) == [0]
     assert all(line.startswith("old backups stay") for line in site.warnings)
     assert site.store.node.status().backup_error == ""
 
