@@ -547,10 +547,11 @@ def test_record_is_cut_with_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(outcome_record, "FILE_BYTES", 0)  # a file for each batch
     machine = Machine(tmp_path, config=geraft.Config(compaction_log_bytes=0, trailing_entries=0))
     with machine.run_and_crash() as bank:
+        snapshot_indexes = []
         for _ in range(10):
             bank.deposit("bob", 1)
-            bank.node.take_snapshot()
-        wait_until("the log to be cut", lambda: bank.node.status().log_base_index > 7)
+            snapshot_indexes.append(bank.node.take_snapshot())
+        wait_until("the cut to end", lambda: bank.node.status().log_base_index == snapshot_indexes[-2])
         bank.deposit("bob", 5)
         bank.deposit("bob", 50)
     assert 2 <= len(list(machine.directory.glob("snapshots/outcomes-*"))) < 7
