@@ -373,8 +373,12 @@ def test_message_that_a_node_cannot_handle_does_not_end_the_stream_of_others(
     leader.apply(b"x", timeout_seconds=20)  # forwarded by the third node
     wait_until(lambda: "internal error of node" in refusals_of(leader, other))
     raft = hosts.node("a", other)._runtime.parts.raft
-    raft.watch.patient_until_seconds = 0.0  # only this node gives up on its silent leader
-    wait_until(lambda: raft.role is Role.PRE_CANDIDATE)  # as it gets no answers, nor do its requests get through
+
+    def gives_up_on_its_leader() -> bool:
+        raft.watch.patient_until_seconds = 0.0  # each time, because the node renews its patience when it wakes
+        return raft.role is Role.PRE_CANDIDATE
+
+    wait_until(gives_up_on_its_leader)  # as it gets no answers, nor do its requests get through
     keepalives = [link.keepalive for link in multiplexer._links.values()]
     wait_for_keepalives(hosts.hosts[other], 10)
     assert not any(each.error for each in arrivals), "ended by us"
