@@ -5,7 +5,7 @@
 
 A store is a sequence of records called steps. Each call that changes the store appends one step and syncs once.
 Applying all steps in order to an empty store gives the present state. Truncation and compaction are recorded as steps
-too. So synced bytes never change, and a crash can tear only the last step.
+too. So the content of a synced step never changes, and a crash can tear only the last step.
 
 Each segment begins with the state of the store at the time of its creation. So opening the store reads only one
 segment, however long the log is, and segments without live entries can be deleted.
@@ -298,6 +298,7 @@ class FileStorage(DiskStorage):
             head, pieces = segment.pack(step, batches, self._offset, self._previous)
             segment.write(pieces, self._offset, self._segment_bytes)
             segment.sync()
+            segment.seal(head)
         except BaseException as error:
             self._stop_writing(error)
         self._offset, self._previous, self._closed_by_step = head.end, head.checksum, step.closed
@@ -563,7 +564,7 @@ class FileStorage(DiskStorage):
         # write it.
         if torn_bytes:
             log.warning(
-                "%s: dropped %d bytes from byte %d on, the torn end of a crash; no acknowledged write is lost",
+                "%s: dropped %d bytes from byte %d on: the last write is incomplete, as after a crash",
                 segment.path,
                 torn_bytes,
                 offset,
@@ -573,6 +574,7 @@ class FileStorage(DiskStorage):
         padded = window.read(last.offset, last_bytes).ljust(last_bytes, b"\0")  # the file may end within the padding
         write_all(segment.descriptor, [padded], last.offset)
         sync_file(segment.descriptor)
+        segment.seal(last)
         self._offset, self._previous, self._closed_by_step = last.end, last.checksum, first_step.closed
         self._begins_at = 0
         return view

@@ -5,7 +5,11 @@
     ...
     zeros    space for the next steps, so that a sync need not allocate any
 
-Synced bytes are never written again.
+Once a step is synced, its padding gets the seal, which proves that the step was complete. Without a seal, a damaged
+last step can look like a torn one. The seal itself is not synced, and a missing seal proves nothing. Up to 7 bytes are
+added to the batches so that the padding has the size of the seal; a step with less padding has no seal.
+
+Apart from the padding, synced bytes never change.
 
 The head is the step's own header. It contains its offset and the checksum of the previous head, and its checksum is
 seeded with the checksum of the file header. So a step is valid only in its place: neither a step of another file nor a
@@ -18,6 +22,7 @@ Checksums are CRC-32 (IEEE 802.3). They detect any change within 32 consecutive 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import re
 import struct
@@ -51,6 +56,7 @@ checksum of the previous record's header, checksum of the encoded Step."""
 HEAD_BYTES: Final = HEAD.size + 4
 END: Final = b"\xed"
 ALIGNMENT: Final = 8
+SEAL_BYTES: Final = ALIGNMENT - len(END)
 
 SECTOR_BYTES: Final = 512
 """Unit in which a disk writes. A power failure during a write may leave only the first part of a sector."""
@@ -126,6 +132,8 @@ class Segment:
         batches_bytes = sum(map(len, batches))
         if batches_bytes + len(encoded) > STEP_BYTES_MAX:
             raise StorageFailed(f"{self.path}: one write may take 4 GB at most", path=self.path)
+        filler_bytes = -(offset + HEAD_BYTES + len(encoded) + batches_bytes) % ALIGNMENT
+        batches_bytes += filler_bytes
         step_checksum = crc32(encoded)
         packed = HEAD.pack(STEP_MAGIC, len(encoded), batches_bytes, offset, previous, step_checksum)
         checksum = crc32(packed, self.seed)
@@ -137,7 +145,7 @@ class Segment:
                 buffers += batch.buffers
             else:
                 buffers.append(batch)
-        return head, [*buffers, END.ljust(head.end - head.last_byte, b"\0")]
+        return head, [*buffers, END * (filler_bytes + 1) + bytes(SEAL_BYTES)]
 
     def write(self, pieces: list[bytes], offset: int, room_end: int) -> None:
         """Write the buffers consecutively, starting at offset. Raises OSError.
@@ -153,6 +161,20 @@ class Segment:
 
     def sync(self) -> None:
         sync_content(self.descriptor)
+
+    def seal(self, head: Head) -> None:
+        """Mark a write record (step) as complete. Call it only after the record has been synced.
+
+        Errors are ignored, because the record is durable and valid without its seal.
+        """
+        if head.end - head.last_byte > SEAL_BYTES:
+            with contextlib.suppress(OSError):
+                os.pwrite(self.descriptor, self.seal_of(head.offset), head.end - SEAL_BYTES)
+
+    def seal_of(self, offset: int) -> bytes:
+        """Return the seal of the write record (step) at offset. It depends on the random id of the log, so the sender
+        of a command can't imitate it."""
+        return hashlib.blake2s(self.header + offset.to_bytes(8, "little"), digest_size=SEAL_BYTES).digest()
 
     def _make_room(self, end: int, room_bytes: int) -> None:
         """Preallocate space by writing zeros after offset `end`. A sync that need not allocate space is twice as
@@ -286,11 +308,25 @@ class Window:
             and crc32(packed[: HEAD.size], self.segment.seed).to_bytes(4, "little") == packed[HEAD.size :]
         )
 
+    def is_sealed(self, offset: int) -> bool:
+        """Whether the seal of the write record (step) at offset occurs anywhere after it.
+
+        The seal is searched for, because the head that tells its place may be damaged.
+        """
+        seal, position = self.segment.seal_of(offset), offset
+        while len(piece := self.read(position, 1024 * 1024)) >= SEAL_BYTES:
+            if seal in piece:
+                return True
+            position += len(piece) - SEAL_BYTES + 1
+        return False
+
     def step_may_be_torn(self, offset: int, head: Head | None) -> bool:
         """Whether a crash could have left the invalid write record (step) at offset.
 
         head: the header of the record, if that is intact. Its zeros are then no sign of a torn write.
         """
+        if self.is_sealed(offset):
+            return False
         if head is not None:
             return self.may_be_torn(offset + HEAD_BYTES, head.last_byte + 1)
         if not any(self.read(offset, HEAD_BYTES)):

@@ -360,8 +360,7 @@ def test_write_without_its_padding_is_completed_at_open(tmp_path: Path) -> None:
     shutil.copytree(tmp_path / "log", tmp_path / "copy")
     storage.close()
     cut = tmp_path / "copy" / "00000001.log"
-    cut.write_bytes(cut.read_bytes().rstrip(b"\0"))
-    assert cut.stat().st_size < end
+    os.truncate(cut, end - segment_format.SEAL_BYTES)
     storage = FileStorage(tmp_path / "copy", segment_bytes=1024)
     assert storage.open().last_entry == EntryId(1, 10)
     opened = cut.read_bytes()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
+import errno
 import os
 import random
 import re
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from storage_batches import UNLIMITED
@@ -15,7 +18,16 @@ from storage_damage import fill
 from geraft.core.entries import Ballot
 from geraft.errors import StorageCorrupt, StorageError, StorageFormatTooNew
 from geraft.storage import FileStorage, Identity, StoredState
-from geraft.storage.segment import ALIGNMENT, HEAD_BYTES, HEADER_BYTES, SECTOR_BYTES, STEP_MAGIC, Window, open_segment
+from geraft.storage.segment import (
+    ALIGNMENT,
+    HEAD_BYTES,
+    HEADER_BYTES,
+    SEAL_BYTES,
+    SECTOR_BYTES,
+    STEP_MAGIC,
+    Window,
+    open_segment,
+)
 from geraft.testing.storage_suite import Entry, commands, entries_of, membership, snapshot_of
 
 Content = tuple[StoredState, list[Entry]]
@@ -45,7 +57,7 @@ def closed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Conten
 
 @pytest.fixture(scope="module")
 def crashed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Content, Content, int]:
-    """A store that was not closed, its contents, those one step earlier, and the offset of the last step."""
+    """A store after a power failure, its contents, those one step earlier, and the offset of the last step."""
     path = tmp_path_factory.mktemp("crashed") / "log"
     storage = FileStorage(path)
     storage.open()
@@ -54,7 +66,7 @@ def crashed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Conte
     state, offset = storage._writable_state(), storage._offset
     # A vote and a command without zero bytes, so that no sector ends with one.
     storage.write(Ballot(state.ballot.term + 7, "n3"), [commands(9, state.last_entry.index + 1, 10**3 - 1, 1100)])
-    shutil.copytree(path, path.with_name("crash"))
+    unsealed_copy(storage, path.with_name("crash"))
     storage.close()
     shutil.copytree(path.with_name("crash"), path.with_name("look"))
     return path.with_name("crash"), content_of(path.with_name("look")), content_of(path.with_name("before")), offset
@@ -67,6 +79,11 @@ def damaged_copy(path: Path, target: Path, name: str, offset: int, content: byte
         file.seek(offset)
         file.write(content)
     return target
+
+
+def unsealed_copy(storage: FileStorage, target: Path) -> Path:
+    """Copy an open store as a power failure leaves it if the seal of the last step has not reached the disk."""
+    return damaged_copy(Path(storage.path), target, "00000001.log", storage._offset - SEAL_BYTES, bytes(SEAL_BYTES))
 
 
 def flipped(rng: random.Random, content: bytes) -> bytes:
@@ -242,7 +259,7 @@ def store_with_zero_in_its_last_head(tmp_path: Path, monkeypatch: pytest.MonkeyP
             break
     else:
         pytest.fail("no head ends with a zero")
-    shutil.copytree(tmp_path / "log", tmp_path / "crash")
+    unsealed_copy(storage, tmp_path / "crash")
     storage.close()
     return tmp_path / "crash", start
 
@@ -269,7 +286,7 @@ def test_zeros_in_an_intact_head_do_not_excuse_a_damaged_step(tmp_path: Path, he
         index += 1
     storage.write(Ballot(2, "voted-for-n2"), [])
     at = (tmp_path / "log" / "00000001.log").read_bytes().index(b"voted-for-n2")
-    copy = damaged_copy(tmp_path / "log", tmp_path / "copy", "00000001.log", at, b"w")
+    copy = damaged_copy(unsealed_copy(storage, tmp_path / "crash"), tmp_path / "copy", "00000001.log", at, b"w")
     storage.close()
     with pytest.raises(StorageCorrupt, match=rf"damaged at byte {start}: the last write record"):
         content_of(copy)
@@ -280,7 +297,84 @@ def test_torn_write_is_dropped_again_if_a_crash_has_erased_only_its_head(tmp_pat
     storage = initialised(tmp_path / "log")
     start = storage._offset
     storage.write(None, [commands(1, 2, 2, 900)])
-    copy = damaged_copy(tmp_path / "log", tmp_path / "copy", "00000001.log", start, bytes(HEAD_BYTES))
+    crash = unsealed_copy(storage, tmp_path / "crash")
+    copy = damaged_copy(crash, tmp_path / "copy", "00000001.log", start, bytes(HEAD_BYTES))
     storage.close()
     os.truncate(copy / "00000001.log", start + 200)
     assert content_of(copy)[0].last_entry.index == 1
+
+
+def write_zeros(storage: FileStorage, size_bytes: int) -> tuple[int, int]:
+    """Write entry 2 as a command that ends with zeros, like a torn write. Return the start and the end of its step."""
+    start = storage._offset
+    command = b"x" * 1500 + bytes(size_bytes - 1500)
+    storage.write(None, [dataclasses.replace(commands(1, 2, 2), commands=(command,))])
+    return start, storage._offset
+
+
+@pytest.mark.parametrize("size_bytes", range(4096, 4096 + ALIGNMENT))
+def test_damage_of_a_synced_last_step_is_reported_although_it_looks_torn(tmp_path: Path, size_bytes: int) -> None:
+    storage = initialised(tmp_path / "log")
+    start, end = write_zeros(storage, size_bytes)
+    killed = shutil.copytree(tmp_path / "log", tmp_path / "killed")
+    storage.close()
+    damages = [
+        (start + 1000, b"y"),
+        (2 * SECTOR_BYTES, bytes(SECTOR_BYTES)),
+        (start + HEAD_BYTES, b"\xff"),
+        (start, bytes(HEAD_BYTES)),
+        (start, bytes(end - SEAL_BYTES - start)),
+    ]
+    for offset, content in damages:
+        copy = damaged_copy(killed, tmp_path / "copy", "00000001.log", offset, content)
+        damaged = (copy / "00000001.log").read_bytes()
+        with pytest.raises(StorageCorrupt, match=rf"damaged at byte {start}: the last write record"):
+            content_of(copy)
+        assert (copy / "00000001.log").read_bytes() == damaged
+
+
+def test_synced_step_is_not_dropped_together_with_a_torn_one(tmp_path: Path) -> None:
+    storage = initialised(tmp_path / "log")
+    start, end = write_zeros(storage, 4096)
+    storage.write(None, [commands(1, 3, 3, 900)])
+    crash = unsealed_copy(storage, tmp_path / "crash")
+    storage.close()
+    torn = damaged_copy(crash, tmp_path / "torn", "00000001.log", end, bytes(SECTOR_BYTES - end % SECTOR_BYTES))
+    with pytest.raises(StorageCorrupt, match=rf"damaged at byte {start}"):
+        content_of(damaged_copy(torn, tmp_path / "copy", "00000001.log", start + 1000, b"y"))
+
+
+def test_seal_is_found_across_the_pieces_of_a_long_search(tmp_path: Path) -> None:
+    storage = initialised(tmp_path / "log")
+    start = storage._offset
+    storage.close()
+    segment = open_segment(str(tmp_path / "log"), 1, writable=True)
+    for place in range(start + 2**20 - SEAL_BYTES, start + 2**20 + 1):
+        os.ftruncate(segment.descriptor, start)
+        os.pwrite(segment.descriptor, segment.seal_of(start), place)
+        assert Window(segment).is_sealed(start)
+        assert not Window(segment).is_sealed(start - ALIGNMENT), "the seal of another step"
+
+
+def test_open_seals_a_last_step_that_the_node_now_relies_on(tmp_path: Path) -> None:
+    storage = initialised(tmp_path / "log")
+    start, _ = write_zeros(storage, 4096)
+    restarted = FileStorage(unsealed_copy(storage, tmp_path / "crash"))
+    storage.close()
+    assert restarted.open().last_entry.index == 2
+    copy = damaged_copy(tmp_path / "crash", tmp_path / "copy", "00000001.log", start + 1000, b"y")
+    restarted.close()
+    with pytest.raises(StorageCorrupt, match=rf"damaged at byte {start}: the last write record"):
+        content_of(copy)
+
+
+def test_write_is_durable_although_its_seal_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file system that copies on write may have no room for the seal."""
+    storage = initialised(tmp_path / "log")
+    failing = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    monkeypatch.setattr(os, "pwrite", failing)
+    _, end = write_zeros(storage, 4096)
+    monkeypatch.undo()
+    assert failing.call_args.args[2] == end - SEAL_BYTES
+    assert content_of(shutil.copytree(tmp_path / "log", tmp_path / "killed"))[0].last_entry.index == 2
+    storage.close()

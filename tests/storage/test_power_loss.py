@@ -185,6 +185,17 @@ def without_sync_when_opening(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FileStorage, "_load_last", load_without)
 
 
+def with_the_seal_before_the_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    write = segment_format.Segment.write
+
+    def write_and_seal(segment: segment_format.Segment, pieces: list[bytes], offset: int, room_end: int) -> None:
+        write(segment, pieces, offset, room_end)
+        if head := segment_format.Window(segment).head_at(offset):
+            segment.seal(head)
+
+    monkeypatch.setattr(segment_format.Segment, "write", write_and_seal)
+
+
 def with_deleting_before_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
     append = FileStorage._append
 
@@ -206,6 +217,7 @@ def with_deleting_before_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
         (without_cutting_off_what_is_torn, 30),
         (without_checksum_of_batches, 30),
         (without_sync_when_opening, 10),
+        (with_the_seal_before_the_sync, 30),
         (with_deleting_before_the_step, 60),
     ],
 )
