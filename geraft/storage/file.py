@@ -33,7 +33,7 @@ from geraft.errors import (
     StorageFailed,
     StorageForeign,
 )
-from geraft.files import NO_DESCRIPTOR, when_descriptors_are_free, write_all
+from geraft.files import NO_DESCRIPTOR, sync, when_descriptors_are_free, write_all
 from geraft.pb import file_store_pb2 as pb
 from geraft.replicated.encoding import BadRecord, crc32_of, decode_batch, encode_in_pieces
 from geraft.storage.base import Identity, StoredState
@@ -203,6 +203,7 @@ class FileStorage(DiskStorage):
             create_segment(self.path, 1, os.urandom(16), pb.Step(state=encode_state(EMPTY_STATE)))
             sequences = [1]
         view = self._load_last(sequences[-1])
+        sync(self.path)  # the last process may have ended before the name of the newest segment was durable
         unused = set(sequences) - view.sequences
         self._check_same_log(unused, view.segment)
         self._remove(unused)

@@ -22,7 +22,6 @@ Checksums are CRC-32 (IEEE 802.3). They detect any change within 32 consecutive 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import re
 import struct
@@ -168,13 +167,17 @@ class Segment:
         Errors are ignored, because the record is durable and valid without its seal.
         """
         if head.end - head.last_byte > SEAL_BYTES:
+            position = head.end - SEAL_BYTES
             with contextlib.suppress(OSError):
-                os.pwrite(self.descriptor, self.seal_of(head.offset), head.end - SEAL_BYTES)
+                os.pwrite(self.descriptor, self.seal_at(position), position)
 
-    def seal_of(self, offset: int) -> bytes:
-        """Return the seal of the write record (step) at offset. It depends on the random id of the log, so the sender
-        of a command can't imitate it."""
-        return hashlib.blake2s(self.header + offset.to_bytes(8, "little"), digest_size=SEAL_BYTES).digest()
+    def seal_at(self, position: int) -> bytes:
+        """Return the seal that is valid at this position of the file.
+
+        It begins with the seed, which depends on the random id of the log, so the sender of a command can't imitate
+        it. The rest depends on the position, so a copy of the file within a command contains no valid seal.
+        """
+        return self.seed.to_bytes(4, "little") + (position // ALIGNMENT).to_bytes(8, "little")[: SEAL_BYTES - 4]
 
     def _make_room(self, end: int, room_bytes: int) -> None:
         """Preallocate space by writing zeros after offset `end`. A sync that need not allocate space is twice as
@@ -308,15 +311,17 @@ class Window:
             and crc32(packed[: HEAD.size], self.segment.seed).to_bytes(4, "little") == packed[HEAD.size :]
         )
 
-    def is_sealed(self, offset: int) -> bool:
-        """Whether the seal of the write record (step) at offset occurs anywhere after it.
+    def seal_follows(self, offset: int) -> bool:
+        """Whether a seal occurs anywhere after offset.
 
-        The seal is searched for, because the head that tells its place may be damaged.
+        If so, the write record (step) at offset was synced, whether the seal is its own or that of a later step.
         """
-        seal, position = self.segment.seal_of(offset), offset
+        seed, position = self.segment.seed.to_bytes(4, "little"), offset
         while len(piece := self.read(position, 1024 * 1024)) >= SEAL_BYTES:
-            if seal in piece:
-                return True
+            at = -1
+            while (at := piece.find(seed, at + 1)) >= 0:
+                if piece.startswith(self.segment.seal_at(position + at), at):
+                    return True
             position += len(piece) - SEAL_BYTES + 1
         return False
 
@@ -325,9 +330,11 @@ class Window:
 
         head: the header of the record, if that is intact. Its zeros are then no sign of a torn write.
         """
-        if self.is_sealed(offset):
+        if self.seal_follows(offset):
             return False
         if head is not None:
+            if self.read(head.last_byte, head.end - head.last_byte).rstrip(b"\0") not in (b"", END):
+                return False  # a damaged seal or END byte
             return self.may_be_torn(offset + HEAD_BYTES, head.last_byte + 1)
         if not any(self.read(offset, HEAD_BYTES)):
             return True  # the head was never written, or a crash has interrupted the removal of a torn record

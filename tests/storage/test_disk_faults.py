@@ -144,6 +144,10 @@ def test_new_store_is_durably_renamed_before_open_returns(
     assert [path for what, path in done[:last_name] if what == "synced" and path.startswith(name)], "what is in it"
     assert ("synced", str(tmp_path)) in done, "the new directory"
     storage.close()
+    done.clear()
+    storage.open()
+    assert ("synced", os.path.dirname(storage.path)) in done, "the first process may have been killed before its sync"
+    storage.close()
 
 
 def test_each_write_to_rocksdb_is_synced(tmp_path: Path) -> None:

@@ -324,6 +324,7 @@ def test_damage_of_a_synced_last_step_is_reported_although_it_looks_torn(tmp_pat
         (start + HEAD_BYTES, b"\xff"),
         (start, bytes(HEAD_BYTES)),
         (start, bytes(end - SEAL_BYTES - start)),
+        (end - 100, b"y" * 100),
     ]
     for offset, content in damages:
         copy = damaged_copy(killed, tmp_path / "copy", "00000001.log", offset, content)
@@ -344,6 +345,17 @@ def test_synced_step_is_not_dropped_together_with_a_torn_one(tmp_path: Path) -> 
         content_of(damaged_copy(torn, tmp_path / "copy", "00000001.log", start + 1000, b"y"))
 
 
+def test_seal_of_the_last_step_protects_the_step_before_it(tmp_path: Path) -> None:
+    """One sector holds the end and the seal of a step, and the head of the next one."""
+    storage = initialised(tmp_path / "log")
+    start, end = write_zeros(storage, 4096)
+    storage.write(None, [commands(1, 3, 3, 900)])
+    copy = damaged_copy(tmp_path / "log", tmp_path / "copy", "00000001.log", end - 100, bytes(SECTOR_BYTES))
+    storage.close()
+    with pytest.raises(StorageCorrupt, match=rf"damaged at byte {start}"):
+        content_of(copy)
+
+
 def test_seal_is_found_across_the_pieces_of_a_long_search(tmp_path: Path) -> None:
     storage = initialised(tmp_path / "log")
     start = storage._offset
@@ -351,9 +363,10 @@ def test_seal_is_found_across_the_pieces_of_a_long_search(tmp_path: Path) -> Non
     segment = open_segment(str(tmp_path / "log"), 1, writable=True)
     for place in range(start + 2**20 - SEAL_BYTES, start + 2**20 + 1):
         os.ftruncate(segment.descriptor, start)
-        os.pwrite(segment.descriptor, segment.seal_of(start), place)
-        assert Window(segment).is_sealed(start)
-        assert not Window(segment).is_sealed(start - ALIGNMENT), "the seal of another step"
+        os.pwrite(segment.descriptor, segment.seal_at(place - ALIGNMENT), place)
+        assert not Window(segment).seal_follows(start), "a copy of an earlier seal"
+        os.pwrite(segment.descriptor, segment.seal_at(place), place)
+        assert Window(segment).seal_follows(start)
 
 
 def test_open_seals_a_last_step_that_the_node_now_relies_on(tmp_path: Path) -> None:
