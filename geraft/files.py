@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from operator import call
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from geraft.common.platform import FSYNC_REACHES_DISK, sync_file
@@ -185,6 +186,23 @@ def sync(path: str | os.PathLike[str]) -> None:
         wait_for_disk(sync_file, descriptor)
     finally:
         close_now(descriptor)
+
+
+def sync_parents(path: str) -> None:
+    """Make an absolute path durable, by syncing the directories above it on their file system. Raises OSError.
+
+    Directories that this process may not read or sync are skipped.
+    """
+    directories = Path(path).parents
+    device = directories[0].stat().st_dev
+    for directory in directories:
+        try:
+            if directory.stat().st_dev != device:
+                return
+            sync(directory)
+        except OSError as error:
+            if error.errno not in (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL):
+                raise
 
 
 def sync_through_library(path: str) -> None:

@@ -14,7 +14,7 @@ from typing import Final, NoReturn
 from geraft.common.logs import Logger
 from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch
 from geraft.errors import BootstrapRefused, NodeForked, StorageCorrupt, StorageError, StorageFailed, StorageLocked
-from geraft.files import NO_DESCRIPTOR, sync
+from geraft.files import NO_DESCRIPTOR, sync_parents
 from geraft.storage.base import Identity, RaftStorage, StoredState
 from geraft.storage.identity_file import copy_identity
 from geraft.storage.ownership import check_usable, keep_owner, return_files_to_owner
@@ -150,9 +150,7 @@ class DiskStorage(RaftStorage):
             try:
                 if self._snapshots_directory:
                     self._snapshots_lock = lock_directory(self._snapshots_directory)
-                # The last process may have ended before the name of the store was durable.
-                with contextlib.suppress(OSError):  # the parent may be unreadable, or on a read-only file system
-                    sync(os.path.dirname(self.path))
+                sync_parents(self.path)  # the process that created the store may have ended before it did this
                 state = self._load()
             except BaseException:
                 self._release(lock)

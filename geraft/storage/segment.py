@@ -175,7 +175,8 @@ class Segment:
         """Return the seal that is valid at this position of the file.
 
         It begins with the seed, which depends on the random id of the log, so the sender of a command can't imitate
-        it. The rest depends on the position, so a copy of the file within a command contains no valid seal.
+        it. The rest depends on the position, so a copy of a seal within a command is valid only at a distance that is a
+        multiple of 128 MiB.
         """
         return self.seed.to_bytes(4, "little") + (position // ALIGNMENT).to_bytes(8, "little")[: SEAL_BYTES - 4]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import shutil
@@ -16,7 +17,15 @@ import storage_children as children
 from storage_batches import UNLIMITED, commands, entry_ids
 
 from geraft.core.entries import Ballot, EntryId
-from geraft.errors import ConfigError, StorageCorrupt, StorageError, StorageForeign, StorageFormatTooNew, StorageLocked
+from geraft.errors import (
+    ConfigError,
+    StorageCorrupt,
+    StorageError,
+    StorageFailed,
+    StorageForeign,
+    StorageFormatTooNew,
+    StorageLocked,
+)
 from geraft.storage import FileStorage, Identity, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.storage.rocksdb import INITIAL_FORMAT
 from geraft.testing.storage_suite import membership, snapshot_of
@@ -146,8 +155,33 @@ def test_new_store_is_durably_renamed_before_open_returns(
     storage.close()
     done.clear()
     storage.open()
-    assert ("synced", os.path.dirname(storage.path)) in done, "the first process may have been killed before its sync"
+    for directory in (os.path.dirname(storage.path), str(tmp_path)):
+        assert ("synced", directory) in done, "the first process may have been killed before its sync"
     storage.close()
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EINVAL, errno.EIO], ids=errno.errorcode.get)
+def test_directory_above_a_store_stops_it_only_by_an_error_of_the_disk(
+    tmp_path: Path, kind: str, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = make(kind, tmp_path / "new")
+    storage.open()
+    storage.close()
+    fsync = os.fsync
+
+    def sync(descriptor: int) -> None:
+        if os.readlink(f"/proc/self/fd/{descriptor}") == str(tmp_path):
+            raise OSError(number, os.strerror(number))
+        fsync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", sync)
+    if number == errno.EIO:
+        with pytest.raises(StorageFailed, match="Input/output error"):
+            storage.open()
+    else:
+        assert storage.open().last_entry.index == 0
+        storage.close()
 
 
 def test_each_write_to_rocksdb_is_synced(tmp_path: Path) -> None:
