@@ -266,18 +266,16 @@ class FileStorage(DiskStorage):
         step = pb.Step(
             identity=None if identity is None else encode_identity(identity),
             ballot=None if ballot is None else encode_ballot(ballot),
-            batches=[
-                pb.StoredBatch(
-                    first_index=batch.first_index,
-                    last_index=batch.last_index,
-                    term=batch.term,
-                    kind=int(batch.kind),
-                    size_bytes=len(content),
-                    checksum=crc32_of(content),
-                )
-                for batch, content in zip(resolved, encoded, strict=True)
-            ],
         )
+        for batch, content in zip(resolved, encoded, strict=True):
+            step.batches.add(
+                first_index=batch.first_index,
+                last_index=batch.last_index,
+                term=batch.term,
+                kind=int(batch.kind),
+                size_bytes=len(content),
+                checksum=crc32_of(content),
+            )
         self._append(step, encoded, after_write(state, identity, ballot, resolved))
 
     def _append(self, step: pb.Step, batches: list[bytes | Pieces], after: StoredState) -> None:

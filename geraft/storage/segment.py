@@ -91,7 +91,7 @@ class Head(NamedTuple):
 
     @property
     def last_byte(self) -> int:
-        return self.batches_offset + self.batches_bytes
+        return self.offset + HEAD_BYTES + self.step_bytes + self.batches_bytes
 
     @property
     def end(self) -> int:
@@ -166,10 +166,12 @@ class Segment:
 
         Errors are ignored, because the record is durable and valid without its seal.
         """
-        if head.end - head.last_byte > SEAL_BYTES:
-            position = head.end - SEAL_BYTES
-            with contextlib.suppress(OSError):
+        position = head.last_byte + len(END)
+        if -position % ALIGNMENT == SEAL_BYTES:  # the padding has the size of the seal
+            try:
                 os.pwrite(self.descriptor, self.seal_at(position), position)
+            except OSError:
+                pass
 
     def seal_at(self, position: int) -> bytes:
         """Return the seal that is valid at this position of the file.

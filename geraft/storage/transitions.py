@@ -42,7 +42,7 @@ def resolve_overlaps(batches: Sequence[EntryBatch]) -> Sequence[EntryBatch]:
 
     The returned batches have consecutive indexes. They replace all stored entries from the first of these indexes on.
     """
-    if all(left.last_index + 1 == right.first_index for left, right in pairwise(batches)):
+    if len(batches) < 2 or all(left.last_index + 1 == right.first_index for left, right in pairwise(batches)):
         return batches
     resolved: list[EntryBatch] = []
     for batch in batches:
