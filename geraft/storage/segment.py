@@ -56,6 +56,7 @@ HEAD_BYTES: Final = HEAD.size + 4
 END: Final = b"\xed"
 ALIGNMENT: Final = 8
 SEAL_BYTES: Final = ALIGNMENT - len(END)
+SEAL_PREFIX_BYTES: Final = 4
 
 SECTOR_BYTES: Final = 512
 """Unit in which a disk writes. A power failure during a write may leave only the first part of a sector."""
@@ -176,11 +177,11 @@ class Segment:
     def seal_at(self, position: int) -> bytes:
         """Return the seal that is valid at this position of the file.
 
-        It begins with the seed, which depends on the random id of the log, so the sender of a command can't imitate
-        it. The rest depends on the position, so a copy of a seal within a command is valid only at a distance that is a
-        multiple of 128 MiB.
+        Its prefix depends on the random id of the log, so the sender of a command can't imitate it, and changes every
+        128 MiB. The rest is the position within these 128 MiB. So a copy of a seal within a command is never valid.
         """
-        return self.seed.to_bytes(4, "little") + (position // ALIGNMENT).to_bytes(8, "little")[: SEAL_BYTES - 4]
+        region, place = divmod(position // ALIGNMENT, 2**24)
+        return ((self.seed ^ region) | place << 8 * SEAL_PREFIX_BYTES).to_bytes(SEAL_BYTES, "little")
 
     def _make_room(self, end: int, room_bytes: int) -> None:
         """Preallocate space by writing zeros after offset `end`. A sync that need not allocate space is twice as
@@ -319,12 +320,14 @@ class Window:
 
         If so, the write record (step) at offset was synced, whether the seal is its own or that of a later step.
         """
-        seed, position = self.segment.seed.to_bytes(4, "little"), offset
+        position = offset
         while len(piece := self.read(position, 1024 * 1024)) >= SEAL_BYTES:
-            at = -1
-            while (at := piece.find(seed, at + 1)) >= 0:
-                if piece.startswith(self.segment.seal_at(position + at), at):
-                    return True
+            prefixes = {self.segment.seal_at(edge)[:SEAL_PREFIX_BYTES] for edge in (position, position + len(piece))}
+            for prefix in prefixes:
+                at = -1
+                while (at := piece.find(prefix, at + 1)) >= 0:
+                    if piece.startswith(self.segment.seal_at(position + at), at):
+                        return True
             position += len(piece) - SEAL_BYTES + 1
         return False
 

@@ -369,6 +369,19 @@ def test_seal_is_found_across_the_pieces_of_a_long_search(tmp_path: Path) -> Non
         assert Window(segment).seal_follows(start)
 
 
+@pytest.mark.parametrize("shift", [-ALIGNMENT, 0, ALIGNMENT])
+def test_seal_is_valid_only_in_its_place_in_a_large_segment(tmp_path: Path, shift: int) -> None:
+    """The last three bytes of a seal repeat every 128 MiB. The search begins before that border, and ends behind it."""
+    initialised(tmp_path / "log").close()
+    segment = open_segment(str(tmp_path / "log"), 1, writable=True)
+    period = 128 * 2**20
+    place = 2 * period + shift + 1
+    os.pwrite(segment.descriptor, segment.seal_at(place - period), place)
+    assert not Window(segment).seal_follows(place - 1000), "a copy of an earlier seal"
+    os.pwrite(segment.descriptor, segment.seal_at(place), place)
+    assert Window(segment).seal_follows(place - 1000)
+
+
 def test_open_seals_a_last_step_that_the_node_now_relies_on(tmp_path: Path) -> None:
     storage = initialised(tmp_path / "log")
     start, _ = write_zeros(storage, 4096)
