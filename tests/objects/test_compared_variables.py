@@ -20,7 +20,7 @@ from geraft.runtime.extension import extension_of
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.memory import MemoryCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("every_state_is_digested")]
 
 OWN_SNAPSHOT = in_class("def snapshot(self): return b'-'\n    def restore(self, snapshot): pass")
 OWN_HASH = in_class("def state_hash(self, anew): return b'-'")

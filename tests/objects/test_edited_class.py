@@ -21,7 +21,7 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.replay_check import VARIABLE
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("every_state_is_digested")]
 
 
 @pytest.fixture

@@ -17,10 +17,9 @@ from restarts import Machine
 
 import geraft
 from geraft.errors import ClassEdited, CommandFailed, Refused
-from geraft.objects.state_machine import user_class
 from geraft.structures import Structures
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("every_state_is_digested")]
 
 Numbers = tuple[int, ...]
 Outcome = int | str | None
@@ -140,9 +139,7 @@ def check_history(program: Program, base: Any, attribute: str, runs: list[Any]) 
 
 
 @pytest.mark.parametrize("examples", [12, pytest.param(500, marks=pytest.mark.long)])
-def test_rule_20_start_has_every_acknowledged_result_or_raises(examples: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(user_class, "SMALL_STATE_SHARE", 1000)  # the model expects a digest after every call
-
+def test_rule_20_start_has_every_acknowledged_result_or_raises(examples: int) -> None:
     @settings(max_examples=examples)
     @given(st.fixed_dictionaries(HISTORIES))
     def check(history: dict[str, Any]) -> None:
