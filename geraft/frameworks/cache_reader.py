@@ -36,7 +36,9 @@ class CacheReader:
         kind = type(store)
         has_look_up = hasattr(kind, "_geraft_cache_look_up") and is_built_in(kind.cache_get.function)
         self._link = link = store._geraft_link_or_none() if has_look_up else None
-        self._has_plain_set = has_look_up and is_built_in(kind.cache_set.function)
+        self._has_plain_set = has_look_up and all(
+            is_built_in(one.function) for one in (kind.cache_set, kind.cache_set_limited)
+        )
         self._has_level = False
         self._ask_level_at_seconds = -math.inf
         self._kept: KeptValues | None = None

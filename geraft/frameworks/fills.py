@@ -18,7 +18,9 @@ from geraft.frameworks.site_cache import SiteCache, log_too_large
 from geraft.objects.calls import pack_call
 from geraft.objects.values import unpack
 from geraft.structures import Structures
+from geraft.structures.base.cluster_level import has_level
 from geraft.structures.base.handle import checked_ttl
+from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL
 from geraft.threads.native import fork_generation, monotonic
 
 log = Logger(__name__)
@@ -86,7 +88,7 @@ class RequestFills:
     def before_command(self, name: str) -> None:
         if not name.startswith("cache_"):
             self.end()
-        elif name != "cache_fill":
+        elif name not in ("cache_fill", "cache_fill_limited"):
             self.send()
             self.misses.clear()  # the command may write one of these keys, and the nodes would then drop its fill
 
@@ -124,8 +126,12 @@ def _write(fills: list[Fill]) -> None:
             seconds = 0 if fill.expires_at == math.inf else fill.expires_at - now
             by_cache.setdefault(fill.cache, []).append((fill.key, fill.value(), seconds, fill.deletion_count))
     calls = [(cache.name, items, cache.maxsize, cache.cull_frequency) for cache, items in by_cache.items()]
+    store, limits = fills[0].cache.store, [cache.bytes_max for cache in by_cache]
     try:
-        fills[0].cache.store.cache_fill.many(calls)
+        if any(limits) and has_level(store, BYTE_LIMIT_LEVEL):
+            store.cache_fill_limited.many([(*call, limit) for call, limit in zip(calls, limits, strict=True)])
+        else:
+            store.cache_fill.many(calls)
     except CommandTooLarge as error:
         if half := len(fills) // 2:
             _write(fills[:half])

@@ -33,6 +33,7 @@ class SiteCache(Cache[Any]):
 
     With the consistency "lease", the process keeps the values that it has read (kept_values.py).
 
+    bytes_max: the limit in bytes, which the caller has checked.
     limit_setting: the name of the framework's setting for maxsize, for the warning about a full cache.
     on_too_large: a function that gets the key of each value that is too large to be stored. It may raise the error.
     """
@@ -44,10 +45,12 @@ class SiteCache(Cache[Any]):
         maxsize: int = 0,
         *,
         cull_frequency: int = 3,
+        bytes_max: int = 0,
         limit_setting: str = "maxsize",
         on_too_large: Callable[[str, CommandTooLarge], None] = log_too_large,
     ) -> None:
         super().__init__(with_repeated_writes(store), name, maxsize, cull_frequency=cull_frequency)
+        self.bytes_max = bytes_max  # a running process of 0.5.0 has a Cache without this argument
         self._limit_setting = limit_setting
         self._on_too_large = on_too_large
         self._unchecked_items = 0

@@ -121,9 +121,9 @@ class Structures(
         return Dict(self, name)
 
     @on_caller
-    def cache(self, name: str, maxsize: int = 0, *, cull_frequency: int = 3) -> Cache[Any]:
-        """Return the cache of this name, for at most maxsize items; 0 means no limit."""
-        return Cache(self, name, maxsize, cull_frequency=cull_frequency)
+    def cache(self, name: str, maxsize: int = 0, *, cull_frequency: int = 3, bytes_max: int = 0) -> Cache[Any]:
+        """Return the cache of this name, for at most maxsize items and bytes_max bytes; 0 means no limit."""
+        return Cache(self, name, maxsize, cull_frequency=cull_frequency, bytes_max=bytes_max)
 
     @on_caller
     def set(self, name: str) -> Set[Any]:

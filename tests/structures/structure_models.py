@@ -218,6 +218,43 @@ class CacheModel(DictModel):
         assert [held.ttl_seconds(key) for key in self.keys] == [approx(left.get(key)) for key in self.keys]
 
 
+class LimitedCacheModel(CacheModel):
+    """A cache with a limit in bytes, to which some callers write without that limit.
+
+    Its items do not expire, because at this level they would also age by the date, which the model lacks.
+    """
+
+    feature_level = 7
+
+    @staticmethod
+    def draw(rng: random.Random) -> Drawn:
+        key, value = rng.choice(DictModel.keys), bytes(rng.choice((10, 4095, 4096, 4097, 6000)))
+        limits, bytes_max = (0, 7, 3), rng.choice((5000, 15_000, 20_000))
+        return rng.choice(
+            [
+                *[("cache_set_limited", "x", {key: value}, *limits, bytes_max)] * 3,
+                ("cache_add_limited", "x", key, value, *limits, bytes_max),
+                ("cache_set", "x", {key: value}, *limits),
+                ("cache_delete", "x", [key]),
+            ]
+        )
+
+    def cache_set_limited(self, name: str, *arguments: Any) -> None:
+        self.cache_set(name, *arguments[:-1])
+        self.limit_bytes(arguments[-1])
+
+    def cache_add_limited(self, name: str, *arguments: Any) -> bool:
+        is_added = self.cache_add(name, *arguments[:-1])
+        self.limit_bytes(arguments[-1])
+        return is_added
+
+    def limit_bytes(self, bytes_max: int) -> None:
+        sizes = {key: len(value) + (len(key) if type(key) is str else 0) for key, value in self.items.items()}
+        for key in [key for key, size in sizes.items() if size > 4096][:-1]:
+            if sum(sizes[one] for one in self.items) > bytes_max:
+                self.dict_pop("x", key)
+
+
 class SetModel(Model):
     def __init__(self) -> None:
         super().__init__()

@@ -228,6 +228,47 @@ def test_rule_37_interrupted_answer_leaves_no_item() -> None:
     assert (model.get("b"), model.get("b"), model.question_count) == ({"b": 2}, {"b": 2}, 2)
 
 
+LARGE = bytes(5000)
+OVERFLOWS = {
+    "set": [encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 12_000)],
+    "add": [encode("cache_add_limited", CACHE, "c", LARGE, 0, 0, 3, 12_000)],
+    "fill": [encode("cache_fill_limited", CACHE, [("c", LARGE, 0, 0)], 0, 3, 12_000)],
+    "set without a limit": [
+        encode("cache_set", CACHE, {"c": LARGE}),
+        encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 12_000),
+    ],
+    "sum": [
+        encode("cache_increase", CACHE, "n", 2**62),
+        encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 10_008),
+    ],
+}
+
+
+def worker_with_large_items() -> LeaseHolder:
+    """Return a model whose worker keeps "a", the older one of two large items. The cache has 10,004 bytes."""
+    model = LeaseHolder()
+    model.write("cache_set_limited", {"a": LARGE, "b": LARGE, "n": 1}, 0, 0, 3, 12_000)
+    assert model.get("a") == {"a": LARGE}
+    return model
+
+
+def test_rule_37_large_item_is_dropped_by_a_pending_write_of_another_key() -> None:
+    for name, requests in OVERFLOWS.items():
+        model = worker_with_large_items()
+        for request in requests:
+            model.append(request)
+        model.commit()
+        assert (model.get("e"), model.get("a")) == ({}, {}), name
+
+
+def test_read_passes_a_pending_write_that_fits_into_the_limit_in_bytes() -> None:
+    model = worker_with_large_items()
+    model.append(encode("cache_set_limited", CACHE, {"c": bytes(1000)}, 0, 0, 3, 12_000))
+    assert model.read_past(encode("cache_get", CACHE, ["a"])) is not None
+    model.append(encode("cache_set_limited", CACHE, ["wrong"], 0, 0, 3, 12_000))
+    assert model.read_past(encode("cache_get", CACHE, ["a"])) is None
+
+
 class SiteWithOwnTime(Site, name="Site"):
     def time_passed(self) -> None:
         super().time_passed()
@@ -266,6 +307,7 @@ def any_cache_command(chance: Random, name: str) -> bytes:
     value = chance.choice((chance.random(), [chance.random()]))
     calls = [
         *[("cache_set", name, dict.fromkeys(chance.sample(KEYS, 2), value), seconds, *limits)] * 8,
+        *[("cache_set_limited", name, {key: bytes(chance.randrange(3000, 7000))}, seconds, *limits, 12_000)] * 3,
         ("cache_add", name, key, 1, seconds, *limits),
         ("cache_increase", name, key, 1),
         ("cache_expire", name, key, seconds),

@@ -14,6 +14,7 @@ KEPT = "frameworks/kept_values.py"
 CACHES = "structures/collections/caches.py"
 PENDING = "structures/collections/pending_changes.py"
 CHANGE = ("test_rule_37_change_is_seen_after_a_read_of_another_key",)
+OVERFLOW = ("test_rule_37_large_item_is_dropped_by_a_pending_write_of_another_key",)
 PENDING_EXPIRY = ("test_rule_37_item_expires_with_a_pending_entry",)
 IDLE_EXPIRY = ("test_rule_37_item_expires_without_an_entry",)
 ANY_QUERY = ("test_rule_37_query_that_passes_has_one_answer_after_each_entry",)
@@ -25,7 +26,10 @@ MUTATIONS = (
     Mutation("the record outlives a clear", CACHES, "self._watched.pop(name, None)", "pass", CHANGE),
     Mutation("keys of passed entries stay", CACHES, "+= pending_changes.written_keys(name)", "+= []", CHANGE),
     Mutation("a write of the key is passed", PENDING, " or not writes.keys.isdisjoint(keys)", "", CHANGE),
-    Mutation("a cull is passed", PENDING, "> writes.maxsize", "> writes.maxsize + 1", CHANGE),
+    Mutation("a cull is passed", PENDING, "> self.maxsize", "> self.maxsize + 1", CHANGE),
+    Mutation("an overflow in bytes is passed", PENDING, "self.bytes_max == math.inf", "True", OVERFLOW),
+    Mutation("pending items have no size", PENDING, "(self._stored_items(), ", "((), ", OVERFLOW),
+    Mutation("a pending sum has no size", PENDING, "0 if has_sums else ", "", OVERFLOW),
     Mutation("an unlisted command is passed", PENDING, "self._changed_names.add(name)", "pass", ANY_QUERY),
     Mutation(
         "a user's command is passed",

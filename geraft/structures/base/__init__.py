@@ -4,6 +4,7 @@ state            StructureState: names, deadlines and state hash on the nodes
 snapshots        the state after one entry, encoded while later commands change it
 argument_checks  checks of the arguments of commands before a command runs
 levels           the feature level that introduced each command and parameter
+cluster_level    the feature level of a cluster, for callers that choose between two commands
 counted_commands the commands after which a failed web request may still be repeated
 deletions        the buckets in which deletions from caches are recorded, for fills
 hashes           the share of a structure in the hash of the state

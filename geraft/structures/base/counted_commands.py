@@ -8,7 +8,10 @@ from geraft.calls.request_writes import Counts
 from geraft.objects.methods import Method
 from geraft.structures.base.own_code import is_built_in
 
-OF_CACHES = ("cache_set", "cache_add", "cache_fill", "cache_increase", "cache_expire", "cache_delete", "cache_clear")
+OF_CACHES = (
+    *("cache_set", "cache_add", "cache_fill", "cache_increase", "cache_expire", "cache_delete", "cache_clear"),
+    *("cache_set_limited", "cache_add_limited", "cache_fill_limited"),
+)
 """Caches also hold the sessions and the rate limits of sites."""
 OF_COORDINATION = ("claim", "claims_renew", "claim_end", "limiter_take", "once_begin")
 CONDITIONAL = ("dicts_change", "dicts_change_and_expire", "change_and_put", "queue_put")

@@ -24,7 +24,7 @@ from geraft.structures.base.large_values import LARGE_VALUES_LEVEL, copy_used_pa
 BY_KEY = frozenset(
     {
         *("dict_get", "dict_get_many", "dict_pop", "dict_set", "dict_set_default", "dict_update"),
-        *("cache_get", "cache_set", "cache_add"),
+        *("cache_get", "cache_set", "cache_add", "cache_set_limited", "cache_add_limited"),
     }
 )
 """Names of the methods that take keys as arguments, and return or store the values of these keys."""
@@ -104,6 +104,7 @@ class Loans:
         """Yield each shared value in a dict, cache or list, as the structure's items and a key or position."""
         for name, key in self._keys:
             if (held := self._held(name, "dict", "cache")) and needs_copy(held.items.get(key)):
+                held.value_changed(key)
                 yield held.items, key
         for name, positions in self._positions.items():
             items = self._items_of(name)
@@ -128,7 +129,7 @@ class Loans:
     # Dicts, caches and queues
 
     def _call_with_values(self, method: Method[..., Any], given: Mapping[str, Any]) -> Any:
-        if method.name == "cache_add" and given["key"] in (self._held(given["name"], "cache") or ()):
+        if method.name.startswith("cache_add") and given["key"] in (self._held(given["name"], "cache") or ()):
             return method.run(self._state, **given)  # it neither returns nor stores a value
         if method.name in BY_KEY:
             keys = [given["key"]] if "key" in given else given.get("keys", given.get("items", ()))

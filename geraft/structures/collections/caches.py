@@ -13,10 +13,12 @@ from geraft.objects.methods import command, query
 from geraft.replicated.layered_dict import first_keys
 from geraft.replicated.pending_entries import passed_entries
 from geraft.replicated.query_time import last_entry_age
+from geraft.structures.base.cluster_level import has_level
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_ttl, is_unknown_query
 from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.structures.collections.cache_answer import CHANGED_CHARACTERS_MAX, CacheAnswer
+from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL, ItemSizes
 from geraft.structures.collections.dict_state import (
     DictState,
     add_numbers,
@@ -47,6 +49,8 @@ class CacheState(DictState):
     """The state of one cache. Its items are ordered by the time of their last write."""
 
     kind = "cache"
+    _sizes: ItemSizes | None = None
+    """The sizes of the items; None until this node has applied a write with a limit in bytes."""
 
     @property
     def ages_by_date(self) -> bool:
@@ -57,14 +61,48 @@ class CacheState(DictState):
         super().item_changes(key)
         if self._changes is not None:
             self._changes.note(key)
+        if self._sizes is not None:
+            self._sizes.note_change(key)
+
+    def value_changed(self, key: Any) -> None:
+        if self._sizes is not None:
+            self._sizes.note_change(key)
 
     def record_change(self, key: Any) -> None:
         """Do nothing, as a cache has no watches, and item_changes has recorded the key."""
 
     def put(self, key: Any, value: Any) -> None:
+        if self._sizes is not None and key in self.items:
+            self._sizes.forget(key)
         self.item_changes(key)
         self.items.pop(key, None)
         super().put(key, value)
+
+    def remove(self, key: Any) -> Any:
+        value = super().remove(key)
+        if self._sizes is not None:
+            self._sizes.forget(key)
+        return value
+
+    def limit_bytes(self, bytes_max: int) -> None:
+        """Drop the oldest large items until the cache has at most bytes_max bytes.
+
+        The newest large item stays, because its writer may keep it as its own last write (docs/hazards.md).
+        """
+        if self._sizes is None:
+            self._sizes = ItemSizes(self.items)
+        sizes = self._sizes
+        sizes.measure(self.items)
+        if sizes.total_bytes > bytes_max:
+            for key in sizes.oldest_large(sizes.total_bytes - bytes_max):
+                self.remove(key)
+
+    def may_exceed(self, added: Iterable[tuple[Any, Any]], bytes_max: float) -> bool:
+        """Return False only if limit_bytes() drops none of the present items after writes of these keys and values.
+
+        This method changes nothing, so a query may call it.
+        """
+        return self._sizes is None or self._sizes.may_exceed(self.items, added, bytes_max)
 
     def make_room(self, maxsize: int, cull_frequency: int) -> None:
         """Drop the oldest items if the cache has maxsize items.
@@ -123,6 +161,39 @@ class CacheCommands(StructureState):
             if not self._geraft_may_be_deleted_since(deletion_count, name, key):
                 self._put(held, name, key, value, seconds, maxsize, cull_frequency)
         self._drop_if_empty(name)
+
+    @command
+    def cache_set_limited(
+        self, name: str, items: dict[Any, Any], seconds: float, maxsize: int, cull_frequency: int, bytes_max: int
+    ) -> None:
+        """Like cache_set, but then drop the oldest large items while the cache has more than bytes_max bytes."""
+        _check_bytes_max(bytes_max)
+        type(self).cache_set.run(self, name, items, seconds, maxsize, cull_frequency)
+        self._geraft_limit_bytes(name, bytes_max)
+
+    @command
+    def cache_add_limited(
+        self, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int, bytes_max: int
+    ) -> bool:
+        """Like cache_add, with the limit of cache_set_limited."""
+        _check_bytes_max(bytes_max)
+        is_added = type(self).cache_add.run(self, name, key, value, seconds, maxsize, cull_frequency)
+        self._geraft_limit_bytes(name, bytes_max)
+        return is_added
+
+    @command
+    def cache_fill_limited(
+        self, name: str, fills: list[tuple[str, Any, float, int]], maxsize: int, cull_frequency: int, bytes_max: int
+    ) -> None:
+        """Like cache_fill, with the limit of cache_set_limited."""
+        _check_bytes_max(bytes_max)
+        type(self).cache_fill.run(self, name, fills, maxsize, cull_frequency)
+        self._geraft_limit_bytes(name, bytes_max)
+
+    def _geraft_limit_bytes(self, name: str, bytes_max: int) -> None:
+        """Apply a limit in bytes; 0 means no limit."""
+        if bytes_max and (held := self._find(CacheState, name)) is not None:
+            held.limit_bytes(bytes_max)
 
     def _put(
         self, held: CacheState, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int
@@ -281,6 +352,11 @@ def _check_limits(maxsize: int, cull_frequency: int) -> None:
         raise Refused(f"maxsize and cull_frequency must be 0 or more, not {given}")
 
 
+def _check_bytes_max(bytes_max: int) -> None:
+    if type(bytes_max) is not int or bytes_max < 0:
+        raise Refused(f"bytes_max must be 0 or more, not {describe_argument(bytes_max)}")
+
+
 class Cache(StructureHandle[CacheCommands], Generic[V]):
     """A replicated cache for values that can be computed again. Each method is a single write or read in the cluster,
     even if it handles many keys.
@@ -289,8 +365,14 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         pages.set("/", "<h1>...", ttl_seconds=60)
 
     The cache holds at most `maxsize` items; 0 means no limit. Adding a key to a full cache drops the oldest items: a
-    third of them with cull_frequency=3, half with 2, and all with 0. A write applies the limits of the Cache object on
-    which you call it, so pass the same limits in all processes. Reading an item does not extend its life.
+    third of them with cull_frequency=3, half with 2, and all with 0.
+
+    `bytes_max` limits the total size of the keys and serialised values; 0 means no limit. A write that exceeds it drops
+    the oldest items of more than 4 KiB, except for the newest of these. Only `maxsize` drops smaller items. The limit
+    in bytes has no effect below feature level 7.
+
+    A write applies the limits of the Cache object on which you call it, so pass the same limits in all processes.
+    Reading an item does not extend its life.
 
     An item's time to live keeps running while the cluster is down, because it is measured by the system clocks of a
     majority of the nodes. Items expire early if these clocks are set forward.
@@ -298,12 +380,17 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
 
     kind = "cache"
 
-    def __init__(self, store: CacheCommands, name: str, maxsize: int = 0, *, cull_frequency: int = 3) -> None:
+    def __init__(
+        self, store: CacheCommands, name: str, maxsize: int = 0, *, cull_frequency: int = 3, bytes_max: int = 0
+    ) -> None:
         super().__init__(store, name)
         if maxsize < 0 or cull_frequency < 0:
             raise ValueError(f"maxsize and cull_frequency must be 0 or more, not {maxsize} and {cull_frequency}")
+        if type(bytes_max) is not int or not 0 <= bytes_max < 2**63:
+            raise ValueError(f"bytes_max must be a positive int, or 0 for no limit, not {bytes_max!r}")
         self.maxsize = maxsize
         self.cull_frequency = cull_frequency
+        self.bytes_max = bytes_max
 
     def get(self, key: Any, default: Any = None) -> Any:
         """Return the value of the key, or `default` if the key is missing."""
@@ -346,13 +433,18 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
 
     def set_many(self, items: Mapping[Any, V], *, ttl_seconds: float | None = None) -> None:
         """Set all the keys atomically; they expire after ttl_seconds."""
-        limits = (self.maxsize, self.cull_frequency)
-        call_store(self.store.cache_set, self.name, dict(items), checked_ttl(ttl_seconds), *limits)
+        arguments = self.name, dict(items), checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
+        if self.bytes_max and has_level(self.store, BYTE_LIMIT_LEVEL):
+            call_store(self.store.cache_set_limited, *arguments, self.bytes_max)
+        else:
+            call_store(self.store.cache_set, *arguments)
 
     def add(self, key: Any, value: V, *, ttl_seconds: float | None = None) -> bool:
         """Set the key only if it is missing; return whether it was set."""
-        limits = (self.maxsize, self.cull_frequency)
-        return call_store(self.store.cache_add, self.name, checked_key(key), value, checked_ttl(ttl_seconds), *limits)
+        arguments = self.name, checked_key(key), value, checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
+        if self.bytes_max and has_level(self.store, BYTE_LIMIT_LEVEL):
+            return call_store(self.store.cache_add_limited, *arguments, self.bytes_max)
+        return call_store(self.store.cache_add, *arguments)
 
     def incr(self, key: Any, amount: Any = 1) -> V:
         """Add to the number stored under the key, and return the sum. The time to live is unchanged. Raises KeyError if

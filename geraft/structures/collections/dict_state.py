@@ -116,6 +116,9 @@ class DictState(Collection):
         for key in list(self.items):
             self.remove(key)
 
+    def value_changed(self, key: Any) -> None:
+        """Note that a command of a subclass may have changed the value of an existing key in place."""
+
     def record_change(self, key: Any) -> None:
         """Record a changed key for watches, and wake the watches.
 

@@ -6,7 +6,7 @@ Whatever the tables of this module do not list is a conflict (docs/hazards.md, r
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, cast
 
@@ -14,6 +14,7 @@ from geraft.app import LogTime
 from geraft.objects.methods import Method
 from geraft.structures.base.own_code import is_built_in
 from geraft.structures.base.state import StructureState
+from geraft.structures.collections.caches import CacheState
 from geraft.structures.collections.dict_state import DictState
 
 KeysOfCall = tuple[str, Callable[[Mapping[str, Any]], Iterable[Any]]]
@@ -21,11 +22,14 @@ KeysOfCall = tuple[str, Callable[[Mapping[str, Any]], Iterable[Any]]]
 
 WRITTEN_KEYS: dict[str, KeysOfCall] = {
     "cache_add": ("cache", lambda given: [given["key"]]),
+    "cache_add_limited": ("cache", lambda given: [given["key"]]),
     "cache_delete": ("cache", lambda given: given["keys"]),
     "cache_expire": ("cache", lambda given: [given["key"]]),
     "cache_fill": ("cache", lambda given: [fill[0] for fill in given["fills"]]),
+    "cache_fill_limited": ("cache", lambda given: [fill[0] for fill in given["fills"]]),
     "cache_increase": ("cache", lambda given: [given["key"]]),
     "cache_set": ("cache", lambda given: given["items"]),
+    "cache_set_limited": ("cache", lambda given: given["items"]),
     "dict_expire": ("dict", lambda given: [given["key"]]),
     "dict_increase": ("dict", lambda given: [given["key"]]),
     "dict_pop": ("dict", lambda given: [given["key"]]),
@@ -33,7 +37,7 @@ WRITTEN_KEYS: dict[str, KeysOfCall] = {
     "dict_set_default": ("dict", lambda given: [given["key"]]),
     "dict_update": ("dict", lambda given: given["items"]),
 }
-"""The commands that change only the keys which they name, unless a cache reaches their argument `maxsize`."""
+"""The commands that change only the keys which they name, unless a cache reaches one of their limits."""
 READ_KEYS: dict[str, KeysOfCall] = {
     "_geraft_cache_look_up": ("cache", lambda given: given["keys"]),
     "cache_get": ("cache", lambda given: given["keys"]),
@@ -62,7 +66,30 @@ class KeyWrites:
         self.kind = kind
         self.keys: set[Any] = set()
         self.maxsize = math.inf
-        """The lowest limit among the writes."""
+        """The lowest limit on items among the writes."""
+        self.bytes_max = math.inf
+        """The lowest limit in bytes among the writes."""
+        self.calls: list[Mapping[str, Any]] = []
+        """The arguments of each write, by name."""
+
+    def may_overflow(self, held: DictState) -> bool:
+        """Return False only if the writes make the structure drop none of its items."""
+        if len(held.items) + len(self.keys) > self.maxsize:
+            return True
+        if self.bytes_max == math.inf or not isinstance(held, CacheState):
+            return False
+        has_sums = any("amount" in given for given in self.calls)  # the size of a sum is not known
+        try:
+            return held.may_exceed(self._stored_items(), 0 if has_sums else self.bytes_max)
+        except (LookupError, TypeError, AttributeError):  # the arguments have not been checked yet
+            return True
+
+    def _stored_items(self) -> Iterator[tuple[Any, Any]]:
+        for given in self.calls:
+            if "value" in given:
+                yield given["key"], given["value"]
+            yield from given.get("items", {}).items()
+            yield from ((fill[0], fill[1]) for fill in given.get("fills", ()))
 
 
 class PendingChanges:
@@ -81,13 +108,15 @@ class PendingChanges:
         """Add a call that accesses the named structure."""
         given = dict(zip(method.parameters, arguments, strict=False))
         kind, keys = _keys_of(WRITTEN_KEYS, method, given)
-        maxsize = given.get("maxsize", 0)
+        maxsize, bytes_max = given.get("maxsize", 0), given.get("bytes_max", 0)
         writes = self._writes.setdefault(name, KeyWrites(kind))
-        if not kind or kind != writes.kind or type(maxsize) is not int:
+        if not kind or kind != writes.kind or type(maxsize) is not int or type(bytes_max) is not int:
             self._changed_names.add(name)
             return
         writes.keys.update(keys)
         writes.maxsize = min(writes.maxsize, maxsize or math.inf)
+        writes.bytes_max = min(writes.bytes_max, bytes_max or math.inf)
+        writes.calls.append(given)
 
     def written_keys(self, name: str) -> set[Any]:
         """Return the keys that the calls may write in a structure whose query has passed them."""
@@ -123,7 +152,7 @@ class PendingChanges:
             return False
         if not isinstance(held, DictState) or held.kind != kind:
             return True
-        if writes is not None and len(held.items) + len(writes.keys) > writes.maxsize:
+        if writes is not None and writes.may_overflow(held):
             return True
         latest_seconds = self.latest_seconds(state, held)
         return any(held.deadline_of(key) <= latest_seconds for key in keys)

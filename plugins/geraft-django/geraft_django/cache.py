@@ -40,6 +40,8 @@ T = TypeVar("T")
 
 MAX_ENTRIES = 10_000
 """Default of the option MAX_ENTRIES."""
+MAX_BYTES = 64 * 1024 * 1024
+"""Default of the option MAX_BYTES, unless MAX_ENTRIES is set."""
 NUMBERS = (int, float, Decimal)
 """Types that are stored as numbers, so that nodes can increment them. All other values are stored as bytes."""
 SALT = "geraft_django.cache"
@@ -87,6 +89,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     The cache accepts these OPTIONS:
 
     - MAX_ENTRIES: the maximum number of items; 10,000 by default, 0 for no limit.
+    - MAX_BYTES: the size above which the oldest items of more than 4 KiB are dropped; 0 for no limit. The default is
+      64 MiB, or 0 if you set MAX_ENTRIES.
     - CULL_FREQUENCY: the same as in Django's caches.
     - TIMEOUT_SECONDS: the time limit of a call to the cluster.
     - `CONSISTENCY`: "linearizable", "lease" or "stale"; by default that of the site.
@@ -105,8 +109,12 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
         super().__init__(params)
         options = params.get("OPTIONS", {})
-        if "MAX_ENTRIES" not in options and "max_entries" not in params:
+        has_default_limit = "MAX_ENTRIES" not in options and "max_entries" not in params
+        if has_default_limit:
             self._max_entries = MAX_ENTRIES
+        self._max_bytes = options.get("MAX_BYTES", MAX_BYTES if has_default_limit else 0)
+        if type(self._max_bytes) is not int or not 0 <= self._max_bytes < 2**63:
+            raise ImproperlyConfigured(f"MAX_BYTES must be a positive int, or 0 for no limit, not {self._max_bytes!r}")
         self._name = f"django cache {location}".rstrip()
         self._timeout_seconds = options.get("TIMEOUT_SECONDS")
         self._consistency = options.get("CONSISTENCY")
@@ -127,6 +135,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             self._timeout_seconds,
             self._consistency,
             self._max_entries,
+            self._max_bytes,
             self._cull_frequency,
             self._batches_fills,
         )
@@ -141,6 +150,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
                 self._own_name(site),
                 max(self._max_entries, 0),
                 cull_frequency=self._cull_frequency,
+                bytes_max=self._max_bytes,
                 limit_setting="MAX_ENTRIES",
                 on_too_large=self._too_large,
             )

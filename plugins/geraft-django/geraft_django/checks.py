@@ -29,7 +29,7 @@ from geraft_django.fills import batching_locations
 MIDDLEWARE = "geraft_django.middleware.GeraftMiddleware"
 BACKEND = "geraft_django.cache.GeraftCache"
 STORAGE = "geraft_django.storage.GeraftStorage"
-OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY", "BATCH_FILLS")
+OPTIONS = ("MAX_ENTRIES", "MAX_BYTES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY", "BATCH_FILLS")
 """Options of a cache."""
 SESSIONS_IN_A_CACHE = "django.contrib.sessions.backends.cache"
 SESSIONS_IN_THE_DATABASE = "django.contrib.sessions.backends.db"

@@ -45,6 +45,9 @@ def _check_cache_options(alias: str, options: Any) -> None:
         raise ImproperlyConfigured(f"MAX_ENTRIES and CULL_FREQUENCY of {place} must be finite numbers") from None
     if frequency < 0:
         raise ImproperlyConfigured(f"CULL_FREQUENCY of {place} must be 0 or more, not {frequency}")
+    max_bytes = options.get("MAX_BYTES", 0)
+    if type(max_bytes) is not int or not 0 <= max_bytes < 2**63:
+        raise ImproperlyConfigured(f"MAX_BYTES of {place} must be a positive int, or 0 for no limit, not {max_bytes!r}")
 
 
 def check_task_options(alias: str, options: Any) -> None:

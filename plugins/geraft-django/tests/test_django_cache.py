@@ -17,7 +17,9 @@ from django.conf import settings
 from django.core.cache import CacheKeyWarning, cache, caches
 from django.test import override_settings
 from django.utils.crypto import salted_hmac
+from geraft_django.cache import GeraftCache
 from geraft_django.opened import own_name
+from geraft_django.sessions import SessionCache
 
 from geraft.errors import NoLeader
 
@@ -43,6 +45,22 @@ def test_items_expire(cluster: Any) -> None:
 def test_key_that_memcached_would_refuse_gives_djangos_warning(cluster: Any, key: str) -> None:
     with pytest.warns(CacheKeyWarning):
         cache.get(key)
+
+
+@pytest.mark.parametrize(
+    ("options", "kept_count"),
+    [({}, 63), ({"MAX_ENTRIES": 100}, 66), ({"MAX_BYTES": 0}, 66), ({"MAX_ENTRIES": 0, "MAX_BYTES": 3 << 20}, 2)],
+)
+def test_limit_in_bytes_drops_the_oldest_pages(cluster: Any, options: dict[str, int], kept_count: int) -> None:
+    pages, page = GeraftCache("pages", {"OPTIONS": options}), bytes(1 << 20)
+    pages.set("session", "logged in")
+    for number in range(66):
+        pages.set(f"{number:02}", page)
+    assert pages.keys("*") == [*(f"{number:02}" for number in range(66 - kept_count, 66)), "session"]
+
+
+def test_sessions_have_no_limit_in_bytes(cluster: Any) -> None:
+    assert SessionCache()._cache.bytes_max == 0
 
 
 def test_many_keys_are_one_write(cluster: Any) -> None:

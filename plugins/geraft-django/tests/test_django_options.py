@@ -30,6 +30,8 @@ def start_with(setting: str, options: Any) -> None:
         ("CACHES", "TIMEOUT_SECONDS", -1),
         ("CACHES", "CULL_FREQUENCY", "-1"),
         ("CACHES", "MAX_ENTRIES", math.inf),
+        ("CACHES", "MAX_BYTES", "64M"),
+        ("CACHES", "MAX_BYTES", -1),
         ("TASKS", "ATTEMPTS_MAX", "3"),
         ("TASKS", "ATTEMPTS_MAX", None),
         ("TASKS", "ATTEMPTS_MAX", 0),

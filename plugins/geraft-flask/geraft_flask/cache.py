@@ -80,6 +80,8 @@ UNSET_THRESHOLD = 500
 """The value that Flask-Caching passes if CACHE_THRESHOLD is not set. It is meant for the cache of one process."""
 THRESHOLD = 100_000
 """Our default for CACHE_THRESHOLD, which leaves room for the sessions of a site."""
+BYTES_MAX = 64 * 1024 * 1024
+"""The default limit in bytes for a cache of Flask-Caching that has the default limit on items."""
 
 VERSION_SUFFIX = "_memver"
 """The end of the keys under which Flask-Caching stores the versions of memoized functions."""
@@ -114,6 +116,7 @@ class GeraftCache(BaseCache):
     all sites that use the same name share one cache.
     default_timeout: the lifetime in seconds of an item that is set without a timeout; 0 for no expiry.
     maxsize: the number of items above which the oldest ones are removed; 0 for no limit.
+    bytes_max: the size above which the oldest items of more than 4 KiB are removed; 0 for no limit.
     secret_key: the key that signs the values. The default is the site's SECRET_KEY, or no key if you pass a store.
     signed_only: treat values without a valid signature as missing, including values written by releases before 0.3.0.
     Without this option, anyone with access to the cluster can forge a value, such as a session. With it, a missing key
@@ -132,6 +135,8 @@ class GeraftCache(BaseCache):
 
     _keeps_types = False
     """Whether the cache skips values that would be read back as another type."""
+    _bytes_max = 0
+    """The limit of an object that an earlier release has pickled."""
     _limit_setting = "maxsize"
     _timeout_setting = "default_timeout"
 
@@ -142,6 +147,7 @@ class GeraftCache(BaseCache):
         *,
         default_timeout: int = 300,
         maxsize: int = 0,
+        bytes_max: int = 0,
         ignore_delete_many_errors: bool = True,
         secret_key: str | bytes | None = None,
         signed_only: bool = False,
@@ -150,6 +156,8 @@ class GeraftCache(BaseCache):
         check_name_and_store(name, store)
         if type(maxsize) is not int or not 0 <= maxsize < 2**64:
             raise ConfigError(f"{self._limit_setting} must be a positive int, or 0 for no limit, not {maxsize!r}")
+        if type(bytes_max) is not int or not 0 <= bytes_max < 2**63:
+            raise ConfigError(f"bytes_max must be a positive int, or 0 for no limit, not {bytes_max!r}")
         if not _is_duration(default_timeout):
             raise ConfigError(
                 f"{self._timeout_setting} must be a number of seconds, or 0 for no expiry, not {default_timeout!r}"
@@ -167,6 +175,7 @@ class GeraftCache(BaseCache):
         self._name = name
         self._store = store
         self._maxsize = maxsize
+        self._bytes_max = bytes_max
         self._pickles = SignedPickles(SALT, [secret_key]) if secret_key else None
         self._signed_only = signed_only
         self._batches_fills = batch_fills
@@ -205,6 +214,7 @@ class GeraftCache(BaseCache):
             without_stale_reads(store) if holds_sessions else store,  # a stale read could miss a login or a logout
             name,
             self._maxsize,
+            bytes_max=self._bytes_max,
             limit_setting=self._limit_setting,
             on_too_large=self._too_large,
         )
@@ -592,11 +602,13 @@ def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: 
 
     CACHE_THRESHOLD sets maxsize, 100,000 by default. CACHE_ARGS may contain the name of the cache, and CACHE_OPTIONS
     other arguments of GeraftCache. Sites of one cluster with different CACHE_KEY_PREFIX have separate caches.
+
+    Unless you set the limit on items, the default of bytes_max is 64 MiB.
     """
     prefix = config["CACHE_KEY_PREFIX"]
     name = args[0] if args else "cache" if prefix in (None, "", PREFIX) else f"cache {prefix}"
-    maxsize = config["CACHE_THRESHOLD"]
+    maxsize, bytes_max = config["CACHE_THRESHOLD"], 0
     if maxsize == UNSET_THRESHOLD and "CACHE_THRESHOLD" not in app.config:
-        maxsize = THRESHOLD
-    given = {"default_timeout": config["CACHE_DEFAULT_TIMEOUT"], "maxsize": maxsize}
+        maxsize, bytes_max = THRESHOLD, 0 if "maxsize" in options else BYTES_MAX
+    given = {"default_timeout": config["CACHE_DEFAULT_TIMEOUT"], "maxsize": maxsize, "bytes_max": bytes_max}
     return _CacheOfSite(app, name, **(given | options))

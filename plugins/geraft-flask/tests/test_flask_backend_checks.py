@@ -37,6 +37,7 @@ def new_site(**settings: Any) -> Flask:
     [
         *[({"CACHE_THRESHOLD": wrong}, "CACHE_THRESHOLD") for wrong in ("1000", None, -1, 1e5, math.inf, False, 2**64)],
         *[({"CACHE_DEFAULT_TIMEOUT": wrong}, "CACHE_DEFAULT_TIMEOUT") for wrong in (None, math.nan)],
+        *[({"CACHE_OPTIONS": {"bytes_max": wrong}}, "bytes_max") for wrong in ("1000", None, -1, 2**63)],
         ({"CACHE_ARGS": [""]}, "name of a cache"),
         ({"CACHE_OPTIONS": {"store": "data/n1"}}, "must be a Structures object"),
         ({"CACHE_OPTIONS": {"store": Structures(), "signed_only": True}}, "needs a key"),

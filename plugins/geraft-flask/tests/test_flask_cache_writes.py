@@ -101,3 +101,23 @@ def test_only_a_chosen_threshold_of_500_drops_items_and_warns(
         cache.set_many({f"session {number}": 1 for number in range(start, start + 10)})
     assert cache.has("session 0") == (not warnings)
     assert caplog.text.count("raise CACHE_THRESHOLD") == warnings
+
+
+@pytest.mark.parametrize(
+    ("settings", "kept_count"),
+    [
+        ({}, 63),
+        ({"CACHE_THRESHOLD": 100}, 66),
+        ({"CACHE_OPTIONS": {"maxsize": 0}}, 66),
+        ({"CACHE_THRESHOLD": 0, "CACHE_OPTIONS": {"bytes_max": 3 << 20}}, 2),
+    ],
+)
+def test_limit_in_bytes_drops_the_oldest_pages(settings: dict[str, Any], kept_count: int) -> None:
+    app, page = new_site(**settings), bytes(1 << 20)
+    app.extensions["geraft"] = PerProcess(MemoryCluster(Structures).object)
+    cache = Cache(app).cache
+    cache.set("session", "logged in")
+    for number in range(66):
+        cache.set(str(number), page)
+    assert [number for number in range(66) if cache.has(str(number))] == list(range(66 - kept_count, 66))
+    assert cache.get("session") == "logged in"
