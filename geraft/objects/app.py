@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import Any
 
 import geraft.common.same_release  # noqa: F401
@@ -51,6 +52,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
     A command is applied completely or not at all. By raising Refused, a method declares that it has changed nothing.
     After any other exception, the node restores its last copy of the state, and replays the commands that came after
     that copy. Keeping the copy always costs memory, whereas restoring and replaying cost time only when a method fails.
+    The copy of structures needs little memory, because it shares their values.
     """
 
     def __init__(self, make: Callable[[], ReplicatedObject]) -> None:
@@ -323,9 +325,9 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         if complete is None:
             return super().begin_snapshot()
 
-        def complete_with_variables() -> list[bytes]:
-            first, *others = complete()
-            return [insert_rows(first, rows), *others]
+        def complete_with_variables() -> Iterable[bytes]:
+            pieces = complete()
+            return chain([insert_rows(next(pieces), rows)], pieces)
 
         return complete_with_variables
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import getattr_static, signature
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, cast
@@ -256,6 +256,14 @@ class ReplicatedObject:
         check_hashes: also hash the whole state, to detect changes outside of commands.
         """
         return None
+
+    def _geraft_restores_records(self) -> bool:
+        """Return whether _geraft_restore_records can replace restore(). Only then may a copy share stored values."""
+        return False
+
+    def _geraft_restore_records(self, records: Iterator[Any]) -> None:
+        """Do what restore() does, with the decoded records of the snapshot."""
+        raise NotImplementedError
 
     def _geraft_hash_variant(self) -> int:
         """Return a number below 2**31 for a new object. Nodes compare their states only if their numbers are equal."""

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timezone
 from io import BytesIO
 from itertools import chain, islice
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
@@ -44,6 +44,28 @@ LARGE_OWN_BYTES = 2**16
 MessagePack header of the same length."""
 
 
+class EncodedPiece(NamedTuple):
+    """A piece of a snapshot. Unless `source` is None, pack(source) gives the same bytes, so they need not be kept."""
+
+    encoded: bytes
+    source: Any = None
+
+
+class SharedPart(Protocol):
+    """A part of a snapshot that is not encoded yet. It refers to stored values, which no command changes in place."""
+
+    batches: Sequence[Sequence[Any]]
+    """The keys and values, in groups of some hundred."""
+    size_bytes: int
+    """The size of the text and bytes among them."""
+
+    def records(self) -> Iterator[list[Any]]:
+        """Yield records that restore the part with these very values."""
+
+    def encode(self) -> Iterator[EncodedPiece]:
+        """Yield the part's pieces of a snapshot. Raises Unserializable."""
+
+
 class GradualSnapshot(Protocol):
     """A snapshot that an object encodes itself, in steps of a millisecond, while commands continue to change it."""
 
@@ -52,6 +74,9 @@ class GradualSnapshot(Protocol):
 
         guard: the lock that commands run under.
         """
+
+    def parts(self, guard: AbstractContextManager[Any]) -> Iterator[bytes | SharedPart]:
+        """Like pieces, but leave stored values unencoded where possible. The parts stay valid after end()."""
 
     def end(self) -> None:
         """Mark the snapshot as completely read. Like merge, it must be called between two commands."""
@@ -168,7 +193,7 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
     """
     state = make()
     attributes = vars(state)
-    own: bytes | None = None
+    own: BytesIO | None = None
     try:
         if has_snapshot_methods(type(state)):
             snapshot, own = _split_large_own(snapshot)
@@ -184,7 +209,7 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
             elif kind == DELETE:
                 attributes.pop(attribute, None)
             elif kind == OWN and type(value) is bytes:
-                own = value
+                own = BytesIO(value)
             else:
                 apply_piece(attributes, kind, attribute, value)
     except (Malformed, ValueError, TypeError, KeyError, AttributeError) as error:
@@ -195,13 +220,16 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
                 f"the snapshot was made by {name}.snapshot(), which this class no longer has: define snapshot() and"
                 " restore() again to load it"
             )
-        state.restore(own)
+        if state._geraft_restores_records():
+            state._geraft_restore_records(unpack_stream(own))
+        else:
+            state.restore(own.read())
     return state
 
 
-def _split_large_own(snapshot: bytes) -> tuple[bytes, bytes | None]:
-    """Split a snapshot into its leading records and the large result of the class's own snapshot method. Returns
-    (snapshot, None) if it has no such result.
+def _split_large_own(snapshot: bytes) -> tuple[bytes, BytesIO | None]:
+    """Split a snapshot into its leading records, and a file that reads the large result of the class's own snapshot
+    method without a copy. Returns (snapshot, None) if it has no such result.
 
     The split avoids decoding the result with msgpack, which would copy it several times. For 350 MB, that would block
     the interpreter for over a second.
@@ -214,7 +242,9 @@ def _split_large_own(snapshot: bytes) -> tuple[bytes, bytes | None]:
             at = unpacker.tell()
             size_bytes = len(snapshot) - at - head_bytes
             if LARGE_OWN_BYTES <= size_bytes < 2**32 and snapshot.startswith(own_record_head(size_bytes), at):
-                return snapshot[:at], snapshot[-size_bytes:]
+                own = BytesIO(snapshot)
+                own.seek(at + head_bytes)
+                return snapshot[:at], own
     return snapshot, None
 
 

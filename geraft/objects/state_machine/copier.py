@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from pickle import PickleError
 from typing import Any
@@ -18,6 +18,7 @@ from geraft.objects.declared_variables import VariablesCopy
 from geraft.objects.exact_copy import ExactCopy
 from geraft.objects.snapshots import GradualSnapshot, check_round_trip, check_unshared, encode_context, own_record_head
 from geraft.objects.state_machine.live_object import LiveObject
+from geraft.objects.state_machine.shared_copy import Part, SharedCopy, encode_parts
 from geraft.objects.state_machine.undo_log import Copy, Step, UndoLog
 from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork
 from geraft.threads.signal_handlers import raised_by_signal_handler
@@ -27,8 +28,13 @@ log = Logger(__name__)
 REPLAYED_BYTES = 64 * 1024
 """Minimum total size of the commands between two in-memory copies of the state.
 
-The next copy is made after this many bytes of commands, or after twice the size of the last copy if that is more. To
+The next copy is made after this many bytes of commands, or after twice the memory of the last copy if that is more. To
 undo a failed command, the node restores the copy and replays the commands since.
+"""
+SHARED_BYTES_DIVISOR = 32
+"""The values that a copy shares with the state postpone the next copy by their size, divided by this number.
+
+Until then the node keeps the commands, and the values that they have replaced. Each takes about that share of memory.
 """
 EXACT_COPY_BYTES_MAX = 4 * 1024 * 1024
 """Maximum size of a state whose copy in memory is an ExactCopy. A larger state is encoded only once for both the copy
@@ -45,7 +51,7 @@ REST_SECONDS = 4 * STEP_SECONDS
 
 
 class GradualCopy:
-    """A copy of the state that is encoded incrementally while later commands change the state.
+    """A copy of the state that is made incrementally while later commands change the state.
 
     variables, level: the declared variables and the feature level at the time of the copy.
     since_bytes: the total size of the commands between the previous copy and this one.
@@ -58,7 +64,8 @@ class GradualCopy:
         self.snapshot = snapshot
         self.level = level
         self.since_bytes = since_bytes
-        self.pieces = [context]
+        self.context = context
+        self.parts: list[Part] = []
 
 
 class StateCopier:
@@ -88,6 +95,8 @@ class StateCopier:
         """The size of the state when it was last copied."""
         self.renew_at_bytes = 0 if snapshot is None else 2 * self.state_bytes
         """The value of UndoLog.since_bytes above which renew_copy() is due."""
+        if self._live.state._geraft_restores_records():  # a SharedCopy soon frees the memory of the snapshot
+            self.renew_at_bytes = min(self.renew_at_bytes, REPLAYED_BYTES)
 
     @property
     def is_state_small(self) -> bool:
@@ -114,7 +123,7 @@ class StateCopier:
         self.renew_copy()
         return self._renewal is None
 
-    def begin_snapshot(self, *, check_hashes: bool) -> Callable[[], Sequence[bytes]] | None:
+    def begin_snapshot(self, *, check_hashes: bool) -> Callable[[], Iterator[bytes]] | None:
         """Begin a snapshot of the present state; None if the object can only be copied at once.
 
         Returns a function that completes the snapshot beside later commands. It must be called without the lock.
@@ -123,7 +132,7 @@ class StateCopier:
         if copying is None:
             return None
 
-        def complete() -> Sequence[bytes]:
+        def complete() -> Iterator[bytes]:
             work = BackgroundWork()
             try:
                 for _ in self._make_copy(copying, self._live.lock):
@@ -134,7 +143,7 @@ class StateCopier:
                     if self._copy_in_progress() is copying:
                         self._copying = None
                 raise
-            return copying.pieces
+            return encode_parts(copying.context, copying.parts)
 
         return complete
 
@@ -201,7 +210,9 @@ class StateCopier:
     def _schedule_next_copy(self, copy: Copy, since_bytes: int) -> None:
         """Set when the next copy is due. since_bytes: the size of the commands that this copy has replaced."""
         self.state_bytes = _size_of(copy) + self._undo.variables_bytes
-        self.renew_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), 2 * self.state_bytes)
+        shared_bytes = copy.shared_bytes if isinstance(copy, SharedCopy) else 0
+        by_size_bytes = 2 * (self.state_bytes - shared_bytes) + shared_bytes // SHARED_BYTES_DIVISOR
+        self.renew_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), by_size_bytes)
 
     # Copying at once
 
@@ -247,20 +258,30 @@ class StateCopier:
         guard: the lock that commands run under, or a null context if the caller already holds that lock.
         """
         snapshot = copying.snapshot
-        encoded = []
-        for piece in snapshot.pieces(guard):
-            encoded.append(piece)
-            yield
-        copying.pieces += [own_record_head(sum(map(len, encoded))), *encoded]
+        copy: Copy
+        # A small state is encoded, as a SharedCopy only estimates the size on which is_state_small depends.
+        if self._live.state._geraft_restores_records() and not self.is_state_small:
+            copy = SharedCopy(copying.context)
+            for part in snapshot.parts(guard):
+                copy.add(part)
+                yield
+            copying.parts += copy.parts
+        else:
+            encoded = []
+            for piece in snapshot.pieces(guard):
+                encoded.append(piece)
+                yield
+            copy = [copying.context, own_record_head(sum(map(len, encoded))), *encoded]
+            copying.parts += encoded
         replaced: list[Step] = []
+        replaced_copy = None
         with guard:
             snapshot.end()
             if self._copy_in_progress() is copying:
                 self._copying = None
-                replaced = self._undo.end_gradual_copy(
-                    copying.pieces, copying.variables, copying.level, copying.since_bytes
-                )
-                self._schedule_next_copy(copying.pieces, copying.since_bytes)
+                replaced_copy = self._undo.shared_copy
+                replaced = self._undo.end_gradual_copy(copy, copying.variables, copying.level, copying.since_bytes)
+                self._schedule_next_copy(copy, copying.since_bytes)
         is_merged = False
         while not is_merged:
             with guard:
@@ -269,7 +290,11 @@ class StateCopier:
         while replaced:
             del replaced[-CHANGES_AT_ONCE:]
             yield
+        if replaced_copy is not None:
+            yield from replaced_copy.release()
 
 
 def _size_of(copy: Copy) -> int:
+    if isinstance(copy, SharedCopy):
+        return copy.own_bytes + copy.shared_bytes
     return copy.size_bytes if isinstance(copy, ExactCopy) else sum(map(len, copy))

@@ -15,6 +15,7 @@ from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck
 from geraft.objects.state_machine.dispatcher import Dispatcher
 from geraft.objects.state_machine.failures import is_local, shorten
 from geraft.objects.state_machine.live_object import LiveObject
+from geraft.objects.state_machine.shared_copy import SharedCopy
 
 COMMAND_OVERHEAD_BYTES = 64
 """Memory that a stored command needs in addition to its own bytes."""
@@ -25,8 +26,8 @@ TIME_ONLY = 0
 
 Step = tuple[int, bytes | LogTime | int, Outcome]
 """An applied command, log time or feature level, between the index of its entry and its outcome."""
-Copy = Sequence[bytes] | ExactCopy
-"""A copy of the state: the pieces of a snapshot, or an ExactCopy."""
+Copy = Sequence[bytes] | ExactCopy | SharedCopy
+"""A copy of the state: the pieces of a snapshot, an ExactCopy, or a SharedCopy."""
 
 
 class UndoLog:
@@ -61,6 +62,10 @@ class UndoLog:
     @property
     def has_exact_copy(self) -> bool:
         return isinstance(self._copy, ExactCopy)
+
+    @property
+    def shared_copy(self) -> SharedCopy | None:
+        return self._copy if isinstance(self._copy, SharedCopy) else None
 
     @property
     def variables_bytes(self) -> int:
@@ -150,6 +155,8 @@ class UndoLog:
         omitted = live.context.omitted
         if isinstance(self._copy, ExactCopy):
             live.replace(self._copy.load(live.make))
+        elif isinstance(self._copy, SharedCopy):
+            live.replace(self._copy.load(live))
         elif self._copy:
             live.replace(live.decode(b"".join(self._copy)))
         else:

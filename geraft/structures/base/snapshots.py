@@ -6,25 +6,32 @@ it copies the small ones, and freezes a large dict or list. Commands then write 
 
 Until the snapshot ends, the values in a dict or list must not be changed in place, only replaced. User code gets copies
 of the values in that time.
+
+The built-in commands never change a stored value in place, so the copy for an undo keeps references to the values
+instead of their encoding (SharedItems). The commands of a subclass may change lists and other mutable values in place.
+If a class has such commands, the copy therefore encodes each dict or list that holds a mutable value.
 """
 
 from __future__ import annotations
 
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, ClassVar, NamedTuple, Protocol
 
-from geraft.objects.snapshots import ADD, ITEMS, SET, pieces_of
+from msgpack import Packer
+
+from geraft.objects.snapshots import ADD, ITEMS, SET, EncodedPiece, SharedPart, pieces_of
 from geraft.objects.values import new_packer, pack
 from geraft.replicated.background_work import STEP_SECONDS
 from geraft.replicated.layered_dict import LayeredDict
 from geraft.replicated.seeded_dict import SeededDict
 from geraft.replicated.state_hash import IncrementalStateHash
 from geraft.structures.base.hashes import make_item_hash
+from geraft.structures.base.value_sizes import are_immutable, text_bytes
 
 FORMAT = 1
 BEGIN = "begin"
@@ -36,6 +43,15 @@ ITEMS_AT_ONCE = 250
 millisecond."""
 ITEMS_FIRST = 16
 """Number of items in the first encoded piece of an attribute. That piece is used to estimate the size of the items."""
+PIECE_BYTES_MAX = 1024 * 1024
+"""Size of the text and bytes in a record, above which each of its keys and values is encoded in its own piece."""
+SMALL_VALUE_BYTES = 128
+"""Maximum average size of the keys and values in a piece that a snapshot keeps in memory until it is stored.
+
+Such a piece is small beside the Python objects that it encodes. Pieces with larger values are encoded twice instead.
+"""
+SHARED_BYTES_MIN = 4096
+"""Size of the text and bytes from which a dict or list is shared although it has no more than ITEMS_FIRST items."""
 DICTS = (dict, SeededDict)
 
 
@@ -51,6 +67,7 @@ class StructureProtocol(Protocol):
 class StateProtocol(Protocol):
     """The interface of geraft.structures.base.state.StructureState that a snapshot uses."""
 
+    _geraft_has_own_commands: ClassVar[bool]
     _last_number: int
     _pack: Callable[[Any], bytes]
 
@@ -141,6 +158,55 @@ class KeptStructure(NamedTuple):
     hash_of_items: Callable[[Callable[[Hashable], int]], int] | None
 
 
+class SharedItems:
+    """The items of a dict or list in a structure, as references. It is a SharedPart.
+
+    kind: dict or list. In the batches of a dict, keys and values alternate.
+    """
+
+    def __init__(self, attribute: str, kind: type[Any], batches: Sequence[Sequence[Any]], size_bytes: int) -> None:
+        self._attribute = attribute
+        self._kind = kind
+        self.batches = batches
+        self.size_bytes = size_bytes
+
+    def records(self) -> Iterator[list[Any]]:
+        yield [SET, self._attribute, self._kind()]
+        for batch in self.batches:
+            yield [ADD, self._attribute, batch]
+
+    def encode(self) -> Iterator[EncodedPiece]:
+        width = 1 if self._kind is list else 2
+        remaining = chain.from_iterable(self.batches)
+        if (count := sum(map(len, self.batches)) // width) <= ITEMS_FIRST:
+            header = Packer().pack_array_header if self._kind is list else Packer().pack_map_header
+            yield from self._encode_one_by_one(SET, header(count), remaining)
+            return
+        yield EncodedPiece(pack([SET, self._attribute, self._kind()]))
+        at_once = ITEMS_FIRST
+        while items := list(islice(remaining, width * at_once)):
+            record_bytes = 0
+            for piece in self._encode_added(items):
+                record_bytes += len(piece.encoded)
+                yield piece
+            at_once = max(min(at_once * PIECE_BYTES // record_bytes, ITEMS_AT_ONCE), 1)
+
+    def _encode_added(self, items: list[Any]) -> Iterator[EncodedPiece]:
+        if text_bytes(items) > PIECE_BYTES_MAX:
+            yield from self._encode_one_by_one(ADD, Packer().pack_array_header(len(items)), items)
+        else:
+            record = [ADD, self._attribute, items]
+            encoded = pack(record)
+            yield EncodedPiece(encoded, record if len(encoded) > SMALL_VALUE_BYTES * len(items) else None)
+
+    def _encode_one_by_one(self, kind: str, header: bytes, items: Iterable[Any]) -> Iterator[EncodedPiece]:
+        """Yield one record in a piece for each key and value. header: the MessagePack header of their container."""
+        yield EncodedPiece(pack([kind, self._attribute, None])[:-1] + header)
+        for item in items:
+            encoded = pack([[item]])[2:]  # the record and the container count towards the limit of nesting
+            yield EncodedPiece(encoded, item if len(encoded) > SMALL_VALUE_BYTES else None)
+
+
 class StructuresSnapshot:
     """A snapshot of all structures. The thread that applies commands creates it between two commands.
 
@@ -152,6 +218,7 @@ class StructuresSnapshot:
     def __init__(self, state: StateProtocol, attributes: Mapping[str, Any], *, check_hashes: bool) -> None:
         self._state = state
         self._check_hashes = check_hashes
+        self._has_own_commands = state._geraft_has_own_commands
         self._head = b"".join([pack([FORMAT, state._last_number]), *pieces_of(attributes)])
         self.frozen = FrozenAttributes(state._pack)
         self._structures: Mapping[str, StructureProtocol] = self.frozen.freeze(state, "_held")
@@ -186,6 +253,14 @@ class StructuresSnapshot:
         guard: the lock that commands run under. This method holds the lock while it captures structures, but not while
         it encodes them.
         """
+        for part in self.parts(guard):
+            if isinstance(part, bytes):
+                yield part
+            else:
+                yield from (piece.encoded for piece in part.encode())
+
+    def parts(self, guard: AbstractContextManager[Any]) -> Iterator[bytes | SharedPart]:
+        """Like pieces, but yield large dicts and lists as SharedItems if possible. An empty part only ends a step."""
         yield self._head
         names = iter(self._structures)
         while kept := self._keep_next(names, guard):
@@ -193,10 +268,10 @@ class StructuresSnapshot:
             for one in kept:
                 small.append(pack([BEGIN, one.name, one.kind.kind]))
                 for attribute, value in one.attributes.items():
-                    if type(value) in (*DICTS, list) and len(value) > ITEMS_FIRST:
+                    if type(value) in (*DICTS, list) and value and _is_large(value):
                         yield b"".join(small)
                         small.clear()
-                        yield from self._encode_items(one, attribute, value, guard)
+                        yield from self._copy_items(one, attribute, value, guard)
                     else:
                         small += pieces_of({attribute: value})
             yield b"".join(small)
@@ -226,30 +301,48 @@ class StructuresSnapshot:
                     break
         return found
 
-    def _encode_items(
+    def _copy_items(
         self, kept: KeptStructure, attribute: str, content: Any, guard: AbstractContextManager[Any]
-    ) -> Iterator[bytes]:
-        hash_of: Callable[[Hashable], int] | None = None
-        if type(content) is not list:
-            yield pack([SET, attribute, {}])
-            count, pairs = len(content), iter(content.items())
-            if attribute == kept.kind.items_attribute and kept.hash_of_items is not None:
-                hash_of = make_item_hash(content, new_packer(), kept.kind.hashed_part)
+    ) -> Iterator[bytes | SharedPart]:
+        remaining: Iterator[Any]
+        if type(content) is list:
+            remaining, width = islice(content, kept.sizes[attribute]), 1
         else:
-            yield pack([SET, attribute, []])
-            count, pairs = kept.sizes[attribute], iter(())
-        done, at_once, hash = 0, ITEMS_FIRST, 0
-        while done < count:
-            if type(content) is not list:
-                items = list(chain.from_iterable(islice(pairs, at_once)))
-                if hash_of is not None:
-                    hash += sum(map(hash_of, items[::2]))
-            else:
-                items = content[done : min(done + at_once, count)]
-            done += at_once
-            piece = pack([ADD, attribute, items])
-            at_once = max(min(at_once * PIECE_BYTES // len(piece), ITEMS_AT_ONCE), 1)
-            yield piece
-        if hash_of is not None and kept.hash_of_items is not None and hash != kept.hash_of_items(hash_of):
+            remaining, width = chain.from_iterable(content.items()), 2
+            if attribute == kept.kind.items_attribute:
+                yield from self._check_item_hashes(kept, content, guard)
+        batches = []
+        size_bytes = 0
+        is_shared = True
+        while batch := tuple(islice(remaining, width * ITEMS_AT_ONCE)):  # the garbage collector skips plain tuples
+            batches.append(batch)
+            is_shared = is_shared and (not self._has_own_commands or are_immutable(batch))
+            size_bytes += text_bytes(batch) if is_shared else 0
+            yield b""
+        items = SharedItems(attribute, list if type(content) is list else dict, batches, size_bytes)
+        if is_shared:
+            yield items
+        else:
+            yield from (piece.encoded for piece in items.encode())
+
+    def _check_item_hashes(
+        self, kept: KeptStructure, content: Any, guard: AbstractContextManager[Any]
+    ) -> Iterator[bytes]:
+        if kept.hash_of_items is None:
+            return
+        hash_of = make_item_hash(content, new_packer(), kept.kind.hashed_part)
+        remaining = iter(content)
+        hash = 0
+        while keys := list(islice(remaining, ITEMS_FIRST)):
+            hash += sum(map(hash_of, keys))
+            yield b""
+        if hash != kept.hash_of_items(hash_of):
             with guard:
                 self._state._reset_item_hashes(kept.name)
+
+
+def _is_large(content: Any) -> bool:
+    """Return whether a dict or list is copied item by item."""
+    if len(content) > ITEMS_FIRST:
+        return True
+    return text_bytes(content if type(content) is list else content.values()) >= SHARED_BYTES_MIN

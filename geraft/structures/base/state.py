@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import nullcontext
 from heapq import heapify, heappop, heappush
 from io import BytesIO
@@ -213,6 +213,8 @@ class StructureState(ReplicatedObject):
     A subclass may have attributes and commands of its own. Its __init__ has to call that of this class first.
     """
 
+    _geraft_has_own_commands: ClassVar[bool] = False
+    """Whether a subclass defines commands or time_passed(). Only such code may change a stored value in place."""
     _geraft_date = 0.0
     """Date and time of the last applied entry, in Unix time, from feature level 2 on."""
     _geraft_skipped_seconds = 0.0
@@ -598,7 +600,12 @@ class StructureState(ReplicatedObject):
             self._snapshot = None
 
     def restore(self, snapshot: bytes) -> None:
-        records = unpack_stream(BytesIO(snapshot))
+        self._geraft_restore_records(unpack_stream(BytesIO(snapshot)))
+
+    def _geraft_restores_records(self) -> bool:
+        return type(self).restore is StructureState.restore and type(self).snapshot is StructureState.snapshot
+
+    def _geraft_restore_records(self, records: Iterator[Any]) -> None:
         form, self._last_number = next(records)
         if form != FORMAT:
             raise ClassMismatch(
