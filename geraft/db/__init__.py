@@ -31,6 +31,7 @@ decimals    finds and rewrites the decimals of an imported file that an older SQ
 uploads     files in a database of their own, for the Django and Flask plugins
 upload_names   the length of their names, and substitutes for longer ones
 upload_copies  read-only local copies of those files, for code that needs a path
+upload_ledger  the total size of the copies, and their order for eviction
 upload_export  writes those files into a directory
 upload_import  stores the files of a directory as uploads
 adapter/    the interface of sqlite3 over APSW

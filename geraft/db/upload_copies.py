@@ -4,7 +4,8 @@ All processes of one user share a private folder with these entries:
 
 ID/NAME     a copy. The id changes with each save, so new content gets a new path, and never disturbs a reader.
 ID.used     a symbolic link to that copy. The time of the link is the time at which the path was last handed out.
-*.partial   a copy that is being written
+downloads/  the copies that are being written. Releases up to 0.7.0 write them into the folder itself, as *.partial.
+ledger      the total size of the copies, and their order for eviction (upload_ledger.py)
 missing     a symbolic link that leads nowhere. The paths of missing uploads lie below it.
 
 Processes lock the folder while they hand out, add or evict a copy, but not while they read from the cluster.
@@ -22,6 +23,7 @@ from pathlib import Path
 from geraft import files
 from geraft.common.environment import typed_size
 from geraft.common.logs import Logger
+from geraft.db.upload_ledger import Ledger, ListedCopy, ledger_of
 from geraft.db.upload_names import shortened
 from geraft.db.uploads import ABANDONED_SECONDS, Upload, Uploads, clean_name
 from geraft.errors import ConfigError
@@ -32,7 +34,7 @@ logger = Logger("geraft.uploads")
 COPIES_BYTES_MAX = 256 * 2**20
 """Default size limit of the folder."""
 COPY_BYTES_MIN = 64 * 2**10
-"""A smaller copy counts as this size. That covers its directories, and limits the number of copies to scan."""
+"""A smaller copy counts as this size. That covers its directories, and limits the number of copies."""
 KEPT_SECONDS = 60.0
 """A copy is not evicted for this long after its path was handed out."""
 LOCK_SECONDS = 20.0
@@ -56,6 +58,7 @@ class UploadCopies:
         if type(self._bytes_max) is not int or self._bytes_max < 0:
             raise ConfigError(f'copies_bytes_max must be a size such as "256 MiB", not {bytes_max!r}')
         self._folder = Path(directory).resolve() / f"geraft-{database}-{os.geteuid()}"
+        self._downloads = self._folder / "downloads"
         for public in served:
             if public and self._folder.is_relative_to(Path(public).resolve()):
                 raise ConfigError(
@@ -92,42 +95,54 @@ class UploadCopies:
                 return copy
             if copy.exists():
                 logger.warning("a write to %s is discarded: it is only a local copy of an upload", copy)
-            self._make_room(upload.size)
-        partial = self._folder / f"{os.urandom(16).hex()}.partial"
+            with ledger_of(self._folder, self._scan) as ledger:
+                self._downloads.mkdir(files.DIRECTORY_MODE, exist_ok=True)
+                _remove_abandoned(self._downloads)
+                self._make_room(ledger, upload.size)
+        partial = self._downloads / f"{os.urandom(16).hex()}.partial"
         try:
             _download(upload, partial)
-            with self._locked():
+            with self._locked(), ledger_of(self._folder, self._scan) as ledger:
+                link = self._link_of(upload)
+                earlier_bytes = _counted_bytes(link) if link.is_symlink() else 0
                 self._mark_as_used(copy, upload)
                 if not _is_intact(copy, upload):  # Another process may have been faster.
                     with self._writable_directories(copy):
                         partial.replace(copy)
+                ledger.total_bytes += max(upload.size, COPY_BYTES_MIN) - earlier_bytes
         finally:
             partial.unlink(missing_ok=True)
         return copy
 
+    def _link_of(self, upload: Upload) -> Path:
+        return self._folder / f"{upload.id}.used"
+
     def _mark_as_used(self, copy: Path, upload: Upload) -> None:
-        link = self._folder / f"{upload.id}.used"
+        link = self._link_of(upload)
         with suppress(FileExistsError):
             link.symlink_to(copy.relative_to(self._folder))
         os.utime(link, follow_symlinks=False)
 
-    def _make_room(self, size: int) -> None:
-        """Evict the least recently used copies until one of this size fits, and remove what killed processes left."""
-        now, copies = time.time(), []
-        for entry in list(os.scandir(self._folder)):
-            with suppress(FileNotFoundError):
-                used = entry.stat(follow_symlinks=False).st_mtime
-                if entry.name.endswith(".used") and entry.is_symlink():
-                    copy_bytes = entry.stat().st_size if entry.is_file() else 0
-                    copies.append((used, max(copy_bytes, COPY_BYTES_MIN), entry.path))
-                elif entry.name.endswith(".partial") and entry.stat().st_ctime < now - ABANDONED_SECONDS:
-                    os.unlink(entry)
-        total_bytes = max(size, COPY_BYTES_MIN) + sum(copy_bytes for _, copy_bytes, _ in copies)
-        for used, copy_bytes, link in sorted(copies):
-            if total_bytes <= self._bytes_max or used > now - KEPT_SECONDS:
+    def _make_room(self, ledger: Ledger, size: int) -> None:
+        """Evict the least recently used copies until one of this size fits."""
+        kept_since_ns = time.time_ns() - KEPT_SECONDS * 1e9
+        others_bytes_max = self._bytes_max - max(size, COPY_BYTES_MIN)
+        while ledger.total_bytes > others_bytes_max and (oldest := ledger.oldest()):
+            if oldest.used_ns > kept_since_ns or ledger.total_bytes <= others_bytes_max:  # A scan may lower the total.
                 break
-            self._evict(Path(link))
-            total_bytes -= copy_bytes
+            self._evict(self._folder / oldest.link_name)
+            ledger.remove(oldest)
+
+    def _scan(self) -> list[ListedCopy]:
+        """Return all copies, and remove what killed processes of earlier releases have left."""
+        _remove_abandoned(self._folder)
+        copies = []
+        for entry in list(os.scandir(self._folder)):
+            if entry.name.endswith(".used") and entry.is_symlink():
+                with suppress(FileNotFoundError):
+                    used_ns = entry.stat(follow_symlinks=False).st_mtime_ns
+                    copies.append(ListedCopy(used_ns, _counted_bytes(entry), entry.name))
+        return copies
 
     def _evict(self, link: Path) -> None:
         """Remove a copy. Permissions do not stop root from writing files beside it, and those stay."""
@@ -173,6 +188,19 @@ class UploadCopies:
         finally:
             fcntl.flock(descriptor, fcntl.LOCK_UN)  # A forked child may have inherited the descriptor.
             files.close_now(descriptor)
+
+
+def _counted_bytes(link: Path | os.DirEntry[str]) -> int:
+    """Return the size with which the copy behind this link counts towards the limit."""
+    return max(link.stat().st_size if link.is_file() else 0, COPY_BYTES_MIN)
+
+
+def _remove_abandoned(directory: Path) -> None:
+    """Remove the downloads that killed processes have left."""
+    for name in os.listdir(directory):
+        with suppress(FileNotFoundError):
+            if name.endswith(".partial") and (directory / name).stat().st_ctime < time.time() - ABANDONED_SECONDS:
+                (directory / name).unlink()
 
 
 def _try_lock(descriptor: int) -> bool:

@@ -41,6 +41,20 @@ _FILES = "CREATE TABLE IF NOT EXISTS files (id TEXT PRIMARY KEY, name TEXT UNIQU
 _CHUNKS = "CREATE TABLE IF NOT EXISTS chunks (id TEXT, start INTEGER, data BLOB, PRIMARY KEY (id, start))"
 _BEGIN_WRITING = "BEGIN IMMEDIATE", _FILES, _CHUNKS
 _EXISTS = "SELECT 1 FROM files WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0') LIMIT 1"  # 0 follows /
+_ENTRIES = """
+WITH RECURSIVE entries(entry) AS (
+    SELECT ''
+    UNION ALL
+    SELECT (
+        SELECT substr(name, ?2) FROM files WHERE name < ?1 || x'ff' AND name >= ?1 ||
+            CASE WHEN instr(entry, '/') THEN substr(entry, 1, instr(entry, '/') - 1) || '0' ELSE entry || char(1) END
+        ORDER BY name LIMIT 1
+    ) FROM entries WHERE entry NOT NULL
+)
+SELECT entry FROM entries WHERE entry > ''
+"""
+"""The files of a directory, and the first file of each subdirectory. Each step searches the index for the first name
+after a file, or after a whole subdirectory. ?1: the prefix of the names. ?2: the position that follows it."""
 _UNLINK = "UPDATE files SET name = NULL, time = 0 WHERE name = ?"
 _DISPLAYED_TYPES = re.compile(r"(image|audio|video)/.+|application/pdf|text/(plain|css|vtt)")
 Rename = abc.Callable[[str], str] | None
@@ -88,11 +102,11 @@ class Uploads:
         return bool(self._select(_EXISTS, clean_name(name)))
 
     def listdir(self, path: str) -> tuple[list[str], list[str]]:
-        """Return two sorted lists of names: the subdirectories of `path`, and its files. The call scans all file names
-        below `path`, at any depth.
+        """Return two sorted lists of names: the subdirectories of `path`, and its files. The cost depends on their
+        number, and not on the files within the subdirectories.
         """
-        query = "SELECT substr(name, length(?1) + 1) FROM files WHERE name > ?1 AND name < ?1 || x'ff' ORDER BY name"
-        below = [name for (name,) in self._select(query, f"{clean_name(path)}/".removeprefix("./"))]
+        prefix = f"{clean_name(path)}/".removeprefix("./")
+        below = sorted(name for (name,) in self._select(_ENTRIES, prefix, len(prefix) + 1))
         return sorted({name.split("/")[0] for name in below if "/" in name}), [one for one in below if "/" not in one]
 
     def check_size(self, size: int) -> None:

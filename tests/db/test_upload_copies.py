@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +17,7 @@ pytest.importorskip("apsw", reason="make .venv/dev installs it")
 from geraft import files
 from geraft.db import upload_copies
 from geraft.db.upload_copies import COPY_BYTES_MIN, UploadCopies
+from geraft.db.upload_ledger import HEADER, LEDGER_NAME, Ledger
 from geraft.db.uploads import Upload, Uploads
 
 
@@ -24,9 +27,10 @@ class Site:
     def __init__(self, directory: Path) -> None:
         self.uploads = Uploads(None, os.urandom(4).hex())
         self.folder = directory / f"geraft-uploads-{os.geteuid()}"
+        self.bytes_max = 2 * COPY_BYTES_MIN
 
     def path(self, name: str) -> Path:
-        return Path(UploadCopies(self.folder.parent, "uploads", 2 * COPY_BYTES_MIN).path(self.uploads, name))
+        return Path(UploadCopies(self.folder.parent, "uploads", self.bytes_max).path(self.uploads, name))
 
     def add(self, name: str, content: bytes = b"true") -> Path:
         return self.path(self.uploads.save(name, [content], overwrite=True))
@@ -116,7 +120,7 @@ def test_upload_that_is_replaced_during_the_copy_is_copied_again(site: Site, mon
         return upload.parts(start, stop)
 
     monkeypatch.setattr(Upload, "parts", replace_and_read)
-    assert (site.add("a").read_bytes(), list(site.folder.glob("*.partial"))) == (b"new", [])
+    assert (site.add("a").read_bytes(), list(site.folder.rglob("*.partial"))) == (b"new", [])
 
 
 def test_copy_leaves_the_reserve_of_the_disk(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,3 +140,66 @@ def test_workers_share_the_folder_while_they_evict(site: Site) -> None:
     with ThreadPoolExecutor(8) as pool:
         paths = list(pool.map(site.path, asked))
     assert [path.read_text() for path in paths] == asked
+
+
+def test_new_copies_rarely_scan_the_folder_and_keep_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upload_copies, "KEPT_SECONDS", -3600)
+    monkeypatch.setattr(os, "scandir", scan := Mock(wraps=os.scandir))
+    site.bytes_max = 20 * COPY_BYTES_MIN
+    counts = []
+    for number in range(60):
+        site.add(str(number))
+        counts.append(sum(name.endswith(".used") for name in os.listdir(site.folder)))
+    assert counts == [*range(1, 21), *[20] * 40]
+    assert scan.call_count == 3  # at the first copy, and then once for every 20 evictions
+
+
+def test_copy_that_an_earlier_release_adds_counts_towards_the_limit(site: Site) -> None:
+    first = site.add("first")
+    (site.folder / "id").mkdir()
+    (site.folder / "id" / "name").write_bytes(b"")
+    site.age_copies()
+    (site.folder / "id.used").symlink_to("id/name")
+    site.add("third")
+    assert (first.exists(), (site.folder / "id" / "name").exists()) == (False, True)
+
+
+def test_copy_that_another_program_removes_no_longer_counts(site: Site) -> None:
+    first, second = site.add("first"), site.add("second")
+    site.age_copies()
+    (site.folder / f"{second.parent.name}.used").unlink()
+    site.add("third")
+    assert first.exists()
+
+
+@pytest.mark.parametrize("damage", ["deleted", "empty", "zeros", "lines lost", "lines damaged"])
+def test_damaged_ledger_is_rebuilt(site: Site, damage: str) -> None:
+    first, second = site.add("first"), site.add("second")
+    ledger = site.folder / LEDGER_NAME
+    header = ledger.read_bytes()[: HEADER.size]
+    contents = {"zeros": bytes(100), "lines lost": header, "lines damaged": header + b"1 \xff\0 x\n"}
+    ledger.write_bytes(contents.get(damage, b""))
+    if damage == "deleted":
+        ledger.unlink()
+    site.age_copies()
+    site.path("second")
+    third = site.add("third")
+    assert [one.exists() for one in (first, second, third)] == [False, True, True]
+
+
+def test_limit_holds_although_the_ledger_cannot_be_written(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = site.add("first")
+    site.age_copies()
+    monkeypatch.setattr(Ledger, "save", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    second, third = site.add("second"), site.add("third")
+    assert [one.exists() for one in (first, second, third)] == [False, True, True]
+
+
+def test_abandoned_download_is_removed_by_the_next_copy(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.add("a")
+    (partial := site.folder / "downloads" / "a.partial").touch()
+    site.add("b")
+    assert partial.exists()
+    monkeypatch.setattr(upload_copies, "ABANDONED_SECONDS", -1)
+    site.add("c")
+    assert not partial.exists()

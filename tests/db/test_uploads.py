@@ -10,11 +10,12 @@ import subprocess
 import sys
 import time
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -108,6 +109,36 @@ def test_threads_that_save_one_name_get_different_names(uploads: Uploads) -> Non
         names = list(pool.map(lambda n: uploads.save("a", [b"%d" % n], rename=lambda taken: taken + "a"), range(4)))
     assert sorted(names) == ["a", "aa", "aaa", "aaaa"]
     assert [Upload(uploads, one).read() for one in names] == [b"0", b"1", b"2", b"3"]
+
+
+def add_names(store: Any, name: str, names: Iterable[str]) -> None:
+    with closing(geraft.db.connect(store, name)) as connection, connection:
+        connection.executemany("INSERT INTO files VALUES (?1, ?1, 0, 0)", [(one,) for one in names])
+
+
+def test_listdir_does_not_read_the_names_within_subdirectories(uploads: Uploads, store: Any, name: str) -> None:
+    uploads.save("photos/cover", [])
+    steps = []
+    for numbers in range(5), range(5, 500):
+        add_names(store, name, (f"photos/{number % 5}/{number}" for number in numbers))
+        (connection,) = uploads._idle
+        uploads.listdir("photos")  # SQLite prepares the statements
+        connection.set_progress_handler(step := Mock(return_value=0), 1)
+        assert uploads.listdir("photos") == (["0", "1", "2", "3", "4"], ["cover"])
+        steps.append(step.call_count)
+    assert 0 < steps[1] <= 1.5 * steps[0]
+
+
+def test_listdir_finds_all_names_that_sort_next_to_a_subdirectory(uploads: Uploads, store: Any, name: str) -> None:
+    parts = ["a", "a\x01", "a.", "a0", "a1", "0", "\x01", "é", "\U0010ffff"]
+    draw = random.Random(1)
+    names = {"/".join(draw.choices(parts, k=draw.randint(1, 3))) for _ in range(150)}
+    uploads.delete("none")  # creates the tables
+    add_names(store, name, names)
+    for prefix in "", *(f"{part}/" for part in parts):
+        below = [one.removeprefix(prefix).partition("/") for one in sorted(names) if one.startswith(prefix)]
+        directories = sorted({first for first, slash, _ in below if slash})
+        assert uploads.listdir(prefix) == (directories, [first for first, slash, _ in below if not slash])
 
 
 def test_paused_upload_is_invisible_and_holds_up_no_other(uploads: Uploads) -> None:
