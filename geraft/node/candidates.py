@@ -47,6 +47,9 @@ The time is limited because the other process may be suspended.
 AGAIN_SECONDS = 30.0
 """Minimum time before a process repeats a hand-over of the node, or a request for one. Each hand-over interrupts the
 node."""
+SETTLE_SECONDS = 1.5
+"""Time after which a further change gives a directory another modification time, even if its file system stores only
+whole seconds."""
 
 
 class Candidate(NamedTuple):
@@ -184,6 +187,7 @@ class Candidacy:
         self._given_at: dict[str, float] = {}
         """Times at which this process last handed the node over, by the token of the receiving process."""
         self._deferred: tuple[Candidate, float] | None = None
+        self._watch = RecordWatch(storage)
         self._seen_tokens: set[str] = set()
         self._seen: list[Candidate] = []
         """The records at the time when a process last came or left. Only their constant fields are current."""
@@ -287,6 +291,8 @@ class Candidacy:
 
     def note_arrivals(self) -> None:
         """Read the records of the other processes if one has come or left since the last call."""
+        if not self._watch.may_have_changed():
+            return
         with suppress(OSError), _directory_of(self._storage) as directory:
             tokens = set(filter(TOKEN.fullmatch, os.listdir(directory)))
             if tokens != self._seen_tokens:
@@ -326,8 +332,33 @@ class Candidacy:
         return best[0] if best and own not in best else None
 
 
+class RecordWatch:
+    """Detects that a record was added, replaced or removed, without reading the records. For one thread.
+
+    The end of a killed process is no such change, until another process reads and so deletes its record.
+    """
+
+    def __init__(self, storage: DiskStorage) -> None:
+        self._path = _directory_path(storage)
+        self._settled_at: float | None = None
+        """The directory's modification time at the last call; None if a later change could have got the same time."""
+
+    def may_have_changed(self) -> bool:
+        """Return False only if no record has changed since the last call."""
+        earlier, self._settled_at = self._settled_at, None
+        with suppress(OSError):
+            now, changed_at = time.time(), os.lstat(self._path).st_mtime
+            if abs(now - changed_at) > SETTLE_SECONDS:
+                self._settled_at = changed_at
+        return earlier is None or earlier != self._settled_at
+
+
 def _is_due(last_time: float | None) -> bool:
     return last_time is None or monotonic() > last_time + AGAIN_SECONDS
+
+
+def _directory_path(storage: DiskStorage) -> str:
+    return f"{storage.lock_path.removesuffix('.lock')}.processes"
 
 
 @contextmanager
@@ -336,7 +367,7 @@ def _directory_of(storage: DiskStorage, *, create: bool = False) -> Iterator[int
 
     Raises OSError. A symbolic link also raises OSError, because it could lead to files of root.
     """
-    path = f"{storage.lock_path.removesuffix('.lock')}.processes"
+    path = _directory_path(storage)
     if create:
         with suppress(FileExistsError):
             os.mkdir(path, DIRECTORY_MODE)
@@ -393,6 +424,13 @@ def read_candidates(storage: DiskStorage) -> list[Candidate]:
                 known = fields.keys() & Candidate._fields  # other releases have more or fewer fields
                 found.append(Candidate(**{name: fields[name] for name in known}))
     return found
+
+
+def is_present(storage: DiskStorage, token: str) -> bool:
+    """Return whether the process of this record runs. Deletes the record if it has ended."""
+    with suppress(OSError), _directory_of(storage) as directory:
+        return bool(_read_if_locked(directory, token))
+    return False
 
 
 def _read_if_locked(directory: int, name: str) -> bytes:

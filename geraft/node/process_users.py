@@ -17,11 +17,12 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import count
 from typing import Protocol
 from weakref import WeakSet
 
 from geraft.common.logs import Logger
-from geraft.node.candidates import POLL_SECONDS, Candidacy, Candidate, read_candidates
+from geraft.node.candidates import POLL_SECONDS, Candidacy, Candidate, RecordWatch, is_present, read_candidates
 from geraft.node.gunicorn_master import GunicornMaster
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import holder_of, is_held
@@ -61,6 +62,8 @@ class Users:
         self._is_user: dict[str, bool] = {}
         """Whether each process is a user, by its token. The answer is decided when the process is first seen."""
         self._needed_at = monotonic()
+        self._watch = RecordWatch(storage)
+        self._turn = count()
 
     def why_unneeded(self) -> str:
         """Return why the node process should end; "" if it should go on. Blocks while it saves."""
@@ -68,6 +71,9 @@ class Users:
         if holder_of(lock_path)[0] != os.getpid() or not is_held(lock_path):
             return "its node has stopped"
         own = self._candidacy.own
+        if not self._watch.may_have_changed() and self._is_next_user_present():
+            self._needed_at = monotonic()
+            return ""
         # A process in another container may have the same id, so the whole description is compared.
         others = [one for one in read_candidates(self._storage) if one.process != own.process]
         users = self._users_among(others)
@@ -86,6 +92,11 @@ class Users:
             self._needed_at = monotonic()
         seconds = LINGER_SECONDS if self._master is None else RELOAD_SECONDS
         return "no process uses it" if monotonic() > self._needed_at + seconds else ""
+
+    def _is_next_user_present(self) -> bool:
+        """Check one user, because one is enough to go on. The users take turns, so a killed one is found in time."""
+        users = self._candidacy.own.users
+        return bool(users) and is_present(self._storage, users[next(self._turn) % len(users)])
 
     def _users_among(self, others: list[Candidate]) -> list[str]:
         known, self._is_user = self._is_user, {}
