@@ -560,6 +560,7 @@ class Connection(SqliteConnection):
                 raise _outdated()
         except sqlite3.Error as error:
             self._state, self._lease = READY, None
+            link.keeper.wake()
             if isinstance(error, Locked | _StoreReplaced):  # else the cluster may not answer, so the keeper does it
                 link.release(lease)
             raise

@@ -9,7 +9,16 @@ from typing import Protocol
 
 from geraft.db.kept_lease import KeptLease
 from geraft.db.slow_writers import warn_if_slow
-from geraft.db.write_lease import ENDED, GRANTED, LOG_LOCATIONS, MEMORY_LOCATIONS, NOWHERE, WriteLease
+from geraft.db.write_lease import (
+    ENDED,
+    GRANTED,
+    IN_MEMORY,
+    LOG_LOCATIONS,
+    MEMORY_LOCATIONS,
+    NOWHERE,
+    WAITING,
+    WriteLease,
+)
 from geraft.errors import GeraftError
 from geraft.pages.commands import LEASE_SECONDS, Kind, encode_request
 from geraft.pb import geraft_pb2 as pb
@@ -22,6 +31,8 @@ TICK_SECONDS = 0.1
 """Interval at which any other lease is renewed. It is short, as a restarted node learns of the lease only that way."""
 LOOP_TICK_SECONDS = 0.02
 """Interval at which the keeper looks for an unused spare lease, for which other writers may be waiting."""
+SLEEP_SECONDS = 1.0
+"""Interval at which a sleeping keeper checks that all writers still wait, in case an exception has prevented `wake`."""
 LINGER_SECONDS = 2.0
 """How long the keeper's thread keeps running while there is no transaction."""
 
@@ -48,7 +59,8 @@ class Owner(Protocol):
 class Keeper:
     """Renews the write leases of one process in one cluster, and ends idle transactions. Thread-safe.
 
-    The keeper holds only weak references to connections.
+    The keeper holds only weak references to connections. Its thread sleeps while all transactions wait in the leader's
+    queue, because they renew their places themselves.
 
     send: a function that writes a list of commands, and waits at most the given number of seconds until they are
     applied.
@@ -73,6 +85,8 @@ class Keeper:
         self._running = native_lock()
         """A lock that the keeper's thread holds while it runs."""
         self._is_started = False
+        self._asleep = native_lock()
+        """A lock that the keeper's thread takes before each tick, and again in order to sleep. `wake` releases it."""
 
     def keep(self, lease: WriteLease, owner: Owner) -> None:
         """Keep renewing the lease as long as it is `owner._lease`, and release it afterwards."""
@@ -99,7 +113,14 @@ class Keeper:
     def unwatch(self, key: object) -> None:
         self._transactions.pop(key, None)
 
+    def wake(self) -> None:
+        """End the sleep of the keeper's thread, or prevent it after the next tick. Call this when a wait has ended."""
+        if self._asleep.locked():
+            with contextlib.suppress(RuntimeError):  # another thread was faster
+                self._asleep.release()
+
     def _start(self) -> None:
+        self.wake()
         if not self._is_started:  # set by the thread, so that an exception here does not prevent the next start
             start_native_thread(self._run, name="geraft database leases")
 
@@ -109,16 +130,29 @@ class Keeper:
                 self._is_started = True
                 needed_at = monotonic()
                 while monotonic() < needed_at + LINGER_SECONDS:
+                    self._asleep.acquire(False)
                     Waiter().wait(LOOP_TICK_SECONDS if self._kept.may_need_spare else TICK_SECONDS)
                     if (spare := self._kept.take_unused()) is not None:
                         with contextlib.suppress(GeraftError):
                             self._tell(spare, pb.LEASE_ACTION_RELEASE)
                     if self._leases or self._transactions:
                         self._tick()
+                        while self._do_all_wait() and not self._asleep.acquire(True, SLEEP_SECONDS):
+                            pass
                         needed_at = monotonic()
             finally:
                 self._is_started = False
                 self._running.release()
+
+    def _do_all_wait(self) -> bool:
+        """Return whether there are writers that wait in the leader's queue, and nothing else needs the keeper."""
+        leases = self._leases.copy()
+        if not leases or self._transactions or self._kept.has_spare:
+            return False
+        return all(
+            lease.phase is WAITING and lease.location is IN_MEMORY and _is_in_use(lease, reference())
+            for lease, reference in leases.items()
+        )
 
     def _tick(self) -> None:
         for key, reference in self._transactions.copy().items():

@@ -59,6 +59,8 @@ class KeptLease:
         self._spares: deque[_Spare] = deque()
         """The spare, if there is one. The thread that removes it has to use or release it."""
         self._committed_at = 0.0
+        self._follows_commit = False
+        """Whether the last transaction has asked for the lease within GAP_SECONDS of a commit."""
         self._loop_began_at = math.inf
         """The start of the present loop; infinite if there is none. In a loop, each transaction begins within
         GAP_SECONDS of the previous commit, and no other writer waits."""
@@ -68,11 +70,13 @@ class KeptLease:
         """Whether a loop has begun, or may soon begin."""
         return self._loop_began_at < math.inf
 
+    @property
+    def has_spare(self) -> bool:
+        return bool(self._spares)
+
     def take(self, lease: WriteLease) -> pb.LeaseRep | None:
         """Give a new lease the place of the spare, if there is one. Return the grant if the spare gets it in time."""
-        now = monotonic()
-        follows_commit = now < self._committed_at + GAP_SECONDS
-        self._loop_began_at = min(self._loop_began_at, now) if follows_commit else math.inf
+        self._follows_commit = monotonic() < self._committed_at + GAP_SECONDS
         try:
             spare = self._spares.pop()
         except IndexError:
@@ -92,8 +96,7 @@ class KeptLease:
 
         is_alone: whether no other writer waited when the lease was granted.
         """
-        if not is_alone:
-            self._loop_began_at = math.inf
+        self._loop_began_at = min(self._loop_began_at, monotonic()) if is_alone and self._follows_commit else math.inf
         spare = _Spare(lease.name)
         if monotonic() >= self._loop_began_at + LOOP_SECONDS and not self._spares:
             used = pb.LeaseReq(token=lease.token, idle_seconds=lease.idle_seconds)

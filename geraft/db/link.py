@@ -365,6 +365,7 @@ class DatabaseLink:
         lease.renewed_at = monotonic()
         lease.phase = GRANTED
         self._kept.begin(lease, is_alone=reply.is_alone)
+        self.keeper.wake()
         return Grant(reply.version, list(reply.commits))
 
     def _wait_in_queue(self, lease: WriteLease, timeout_seconds: float, read_version: int | None) -> pb.LeaseRep:

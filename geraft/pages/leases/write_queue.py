@@ -33,6 +33,8 @@ from geraft.threads.waiters import fail, finish
 
 RECONNECT_SECONDS = 0.5
 """How long a place is kept after the connection of its last request has ended, as when its node changes process."""
+UNWRITTEN_COMMITS = 4
+"""How many commits a grant has that the writer's node has applied, because that node may not have written them yet."""
 
 
 @dataclass(eq=False, slots=True)
@@ -231,7 +233,7 @@ class WriteQueue:
         bytes_max -= sum(map(len, pending))
         if pending and not (place.request.overlaps and bytes_max >= 0):
             return
-        commits = self._commits.leading_to(head, place.request.version, bytes_max) + pending
+        commits = self._commits.leading_to(head, self._version_at(place.request), bytes_max) + pending
         place.holds = place.is_granted = True
         reply = pb.LeaseRep(place=pb.LEASE_PLACE_HOLDER, version=head.version, entry_index=head.entry_index)
         reply.commits.extend(commits)
@@ -240,9 +242,18 @@ class WriteQueue:
             reply.term_began_us = self._raft.term_began_us()
         place.answer(reply)
 
+    def _version_at(self, request: pb.LeaseReq) -> int:
+        """Return the version that the machine of a waiting writer can be expected to have by now.
+
+        The last request from that machine shows it. The writer's own request is older by one commit for each writer
+        that was before it.
+        """
+        last = next(place.request for place in reversed(self.places.values()) if place.request.node == request.node)
+        return max(request.version, last.version - UNWRITTEN_COMMITS)
+
     def answer_if_due(self, place: Place, now: float) -> None:
         """Answer a writer whose patience is over, if another writer is the reason for its wait."""
-        if not place.calls:
+        if not place.calls or now < min(place.answer_at, place.calls[0].deadline):
             return
         first = next(one for one in self.places.values() if one is place or not one.request.is_spare)
         is_behind = first is not place or self._state().writers
