@@ -185,6 +185,21 @@ def test_change_in_place_by_a_subclass_does_not_reach_the_copy(key: int, wrap: C
         assert shop.dict("d")[key] == wrap([0, 1])
 
 
+@pytest.mark.parametrize("count", [1, 16, 17, 40])
+def test_undo_restores_large_mutable_values_that_were_encoded_one_at_a_time(count: int) -> None:
+    cluster = MemoryCluster(Shop)
+    shop = cluster.object()
+    values = {number: [page(number) * 4] for number in range(count)}
+    shop.dict("d").update(values)
+    shop.list("l").extend(values.values())
+    renew_copy(cluster)
+    assert cluster.app._undo.shared_copy is not None
+    with pytest.raises(CommandFailed):
+        shop.append(0, True)
+    assert shop.dict("d").copy() == values
+    assert list(shop.list("l")) == list(values.values())
+
+
 def test_change_in_place_by_time_passed_does_not_reach_the_copy() -> None:
     cluster = MemoryCluster(Timed)
     store = cluster.object()

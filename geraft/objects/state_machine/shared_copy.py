@@ -57,8 +57,15 @@ class SharedCopy:
         return state
 
     def _records(self) -> Iterator[Any]:
+        encoded: list[bytes] = []  # one record may span several of these parts
         for part in self.parts:
-            yield from unpack_stream(BytesIO(part)) if isinstance(part, bytes) else part.records()
+            if isinstance(part, bytes):
+                encoded.append(part)
+            else:
+                yield from unpack_stream(BytesIO(b"".join(encoded)))
+                encoded.clear()
+                yield from part.records()
+        yield from unpack_stream(BytesIO(b"".join(encoded)))
 
     def release(self) -> Iterator[None]:
         """Drop the parts in short steps, as freeing many values at once would delay commands."""
