@@ -138,6 +138,9 @@ def test_structures_report_their_names_and_other_methods_may_use_any_key() -> No
     for name, method in Structures._geraft_methods.items():
         arguments = ["a" if each == "name" else samples.get(each, 0) for each in method.parameters]
         keys = read(call(Shop, name, *arguments), method.noun == "command")
+        if name == "claims_renew_in_groups":  # it also renews claims that it does not name
+            assert keys == [Key("", writes=True, begins=True)]
+            continue
         assert keys and {key.name for key in keys} == {"a"}, name
         assert any(key.writes for key in keys) == (method.noun == "command"), name
     change = call(Shop, "dicts_change", [["a", 1, []]], [["b", 1, [2], 0]])

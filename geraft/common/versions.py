@@ -113,6 +113,7 @@ FEATURE_LEVELS = (
             "the default state hash of an object covers its declared variables",
             "a dict may expire as a whole, so that one entry prolongs all records of a Celery chord",
             "a cache may have a limit in bytes",
+            "one small entry renews all locks and messages that a process holds",
         ),
         7,
         7,

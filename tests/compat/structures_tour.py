@@ -158,6 +158,8 @@ def use_claims(store: Structures) -> None:
     barrier.reset()
     store.claim("lock", "left", b"of a holder that dies", 5.0)
     store.claims_renew([("left", b"of a holder that dies", 10.0)])
+    with suppress(FeatureLevelTooLow):
+        store.claims_renew_in_groups([], [(b"group", 10.0, 1, 0, [("left", [b"of a holder that dies"])], [])])
 
 
 def use_the_rest(store: Structures) -> None:

@@ -292,6 +292,15 @@ class StructureCalls(ObjectCalls):
     def claims_renew(self) -> Arguments:
         return ([(*self._any_claim(), self.values.seconds()) for _ in range(self.random.randint(1, 4))],)
 
+    def claims_renew_in_groups(self) -> Arguments:
+        def some_claims() -> list[tuple[str, list[bytes]]]:
+            claims = [self._any_claim() for _ in range(self.random.randrange(4))]
+            return [(name, [claim]) for name, claim in claims]
+
+        group, continued = self.random.choice((b"one", b"two")), self.random.choice((0, 0, 1, 2))
+        renewal = group, self.values.seconds(), self.random.randint(1, 3), continued, some_claims(), some_claims()
+        return *self.claims_renew(), [renewal]
+
     def claim_end(self) -> Arguments:
         return *self._any_claim(), self.random.random() < 0.2
 

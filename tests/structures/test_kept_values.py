@@ -331,6 +331,7 @@ def any_command(chance: Random) -> bytes:
         ("dicts_change", [], [("x", key, [1], seconds), (name, key, [], 0)]),
         ("dicts_change_and_expire", [], [("z", key, [1], 0)], [(name, chance.choice(([], [key])), seconds)]),
         ("set_add", name, [key]),
+        ("claims_renew_in_groups", [], [(b"group", 2, chance.randrange(9), 0, [(name, [b"claim"])], [])]),
         *[("delete", name)] * 3,
     ]
     return any_cache_command(chance, name) if chance.random() < 0.3 else encode(*chance.choice(calls))

@@ -13,7 +13,7 @@ OF_CACHES = (
     *("cache_set_limited", "cache_add_limited", "cache_fill_limited"),
 )
 """Caches also hold the sessions and the rate limits of sites."""
-OF_COORDINATION = ("claim", "claims_renew", "claim_end", "limiter_take", "once_begin")
+OF_COORDINATION = ("claim", "claims_renew", "claims_renew_in_groups", "claim_end", "limiter_take", "once_begin")
 CONDITIONAL = ("dicts_change", "dicts_change_and_expire", "change_and_put", "queue_put")
 """These commands refuse by a false result: after a conflict, or if the queue is full."""
 

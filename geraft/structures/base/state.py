@@ -66,6 +66,8 @@ The bit is needed because releases before 0.3.0 computed different hashes for th
 DELETED = "_geraft_deleted"
 """Name of the snapshot attribute that lists deleted initial state: the attributes and structures that __init__()
 created and a command later deleted."""
+LEASE_GROUPS_NAME = ""
+"""The name of the structure that holds the lease groups. No other structure can have it, and names() leaves it out."""
 
 
 class Structure:
@@ -111,6 +113,13 @@ class Structure:
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
         """Handle an expired deadline, which has already been removed. what: the key of the deadline."""
         raise NotImplementedError
+
+    def is_renewed_in_group(self, state: StructureState, name: str, what: bytes) -> bool:
+        """Return whether the deadline `what` is that of a claim which its lease group keeps alive."""
+        return False
+
+    def deleted(self, state: StructureState, name: str) -> None:
+        """Handle the deletion of the whole structure by the command `delete`."""
 
     def clock_set_back(self, now: float) -> bool:
         """Adapt the state after a wrong clock was set back to `now`, in Unix time. Return whether the state changed."""
@@ -286,7 +295,10 @@ class StructureState(ReplicatedObject):
         self._touch(name)
         notify(deletion_topic(name))
         self._geraft_record_deletion(name)
-        return self._held.pop(name, None) is not None
+        found = None if name == LEASE_GROUPS_NAME else self._held.pop(name, None)
+        if found is not None:
+            found.deleted(self, name)
+        return found is not None
 
     @classmethod
     def _geraft_keys_of(cls, method: Method[..., Any], arguments: Sequence[Any]) -> list[Key] | None:
@@ -315,6 +327,8 @@ class StructureState(ReplicatedObject):
                     keys += [Key(one[0], changes) for part in parts for one in given[part]]
                 case "claims_renew" | "queues_assigned":
                     keys = [Key(claim[0], changes) for claim in given["claims"]]
+                case "claims_renew_in_groups":  # it also renews claims that it does not name
+                    keys = [Key("", changes, begins=True)]
                 case _:
                     keys = [Key(given["name"], changes)]
         except (KeyError, IndexError, TypeError):
@@ -538,6 +552,8 @@ class StructureState(ReplicatedObject):
                     self._touch(name)
                     found = self._held[name]
                     del found.deadlines[what]
+                    if LEASE_GROUPS_NAME in self._held and found.is_renewed_in_group(self, name, what):
+                        continue
                     found.deadline_passed(self, name, what)
                     if found.is_empty():
                         del self._held[name]

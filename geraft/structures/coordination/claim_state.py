@@ -10,6 +10,7 @@ from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.structures.base.wrong_kind import wrong_kind
+from geraft.structures.coordination.lease_groups import claim_ended
 from geraft.structures.coordination.lease_state import (
     BROKEN,
     GONE,
@@ -73,6 +74,7 @@ class ClaimState(Leased):
         """Remove a held or waiting claim. Claims that wait behind it may then be granted."""
         self.deadlines.pop(claim, None)
         if self.held.pop(claim, None) is not None:
+            claim_ended(state, name, claim)
             notify((self.kind, name))
         if self.waiting.pop(claim, None) is not None:
             notify(claim_topic(name, claim))

@@ -16,7 +16,19 @@ from geraft import signals
 from geraft.common.logs import Logger
 from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.common.time_limits import time_limits
-from geraft.errors import ConfigError, GeraftError, LeaseLost, NodeForked, NodeStopped, NothingHappened, OutcomeUnknown
+from geraft.errors import (
+    AccessDenied,
+    ConfigError,
+    GeraftError,
+    LeaseLost,
+    NodeForked,
+    NodeStopped,
+    NothingHappened,
+    OutcomeUnknown,
+)
+from geraft.structures.base.cluster_level import has_level
+from geraft.structures.coordination.group_renewals import GROUP_CLAIMS_MIN, RenewedGroup
+from geraft.structures.coordination.lease_groups import GROUPS_LEVEL, NamedClaim
 from geraft.structures.coordination.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands
 from geraft.structures.queueing.queue_state import QueueState
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
@@ -158,8 +170,10 @@ class LeasedItem:
 class LeaseRenewer:
     """Renews all leases of this process in one cluster, in a background thread. Safe in any thread.
 
-    One command renews all leases that are due. The background thread exits a few seconds after the last lease has
-    ended. If a signal handler raises inside one of the methods that callers use, the other leases are still renewed.
+    One command renews all leases that are due. From GROUPS_LEVEL on, held leases of the same duration form a lease
+    group, so the size of that command does not depend on their number. The background thread exits a few seconds after
+    the last lease has ended. If a signal handler raises inside one of the methods that callers use, the other leases
+    are still renewed.
     """
 
     def __init__(self, store: LeaseCommands) -> None:
@@ -174,6 +188,10 @@ class LeaseRenewer:
         """
         self._ending: list[Lease] = []
         """Leases that the thread has yet to end."""
+        self._groups: dict[float, RenewedGroup] = {}
+        """The lease groups by the duration of their leases. A thread removes a group while it renews it."""
+        self._may_use_groups = True
+        """False after an access rule has refused a renewal in groups, which needs the right to write all keys."""
         self._wakes_at = inf
         self._runs = False
         self.forks = fork_generation()
@@ -318,15 +336,13 @@ class LeaseRenewer:
         if not due:
             return
         asked_at = monotonic()
-        # The attempt ends with the first lease whose loss has to be reported on time.
-        punctual = [one for one in due if not one.outlasts_outages or (one.token and not one.is_reported)]
-        left_seconds = min((one.seconds_left for one in punctual), default=ATTEMPT_SECONDS)
+        due = self._with_their_groups(due)
         claims, tokens = [(one.name, one.claim, one.seconds) for one in due], [one.token for one in due]
         standings: Iterable[ClaimStatus | None]
         may_recover = True
         lost: Counter[tuple[str, str, bool]] = Counter()
         try:
-            standings = self._store_with_timeout(min(max(left_seconds, 0.1), ATTEMPT_SECONDS)).claims_renew(claims)
+            standings = self._send_renewal(due, claims, tokens)
         except GeraftError as error:
             log.info("%d leases could not be renewed, trying again: %s", len(due), error)
             standings, may_recover = [None] * len(due), is_outage(error)
@@ -354,6 +370,70 @@ class LeaseRenewer:
                 log.warning("%d leases of the %s %r are lost: they have ended", count, kind, name)
             else:
                 log.warning("the %s %r is lost: its lease has ended", kind, name)
+
+    def _with_their_groups(self, due: list[Lease]) -> list[Lease]:
+        """Return the due leases, and the other leases that this process still holds in the groups of these.
+
+        A group whose leases have all ended is forgotten. The nodes let it expire.
+        """
+        leases = dict.fromkeys(due)
+        due_seconds = {one.seconds for one in due if one.token is not None}
+        for seconds, group in [*self._groups.items()]:
+            known = (self._leases.get(claim) for _, claim in group.members)
+            held = (one for one in known if one is not None and not one.gone)
+            if (first := next(held, None)) is None:
+                if group.members or seconds not in due_seconds:
+                    self._groups.pop(seconds, None)
+            elif seconds in due_seconds:
+                leases |= dict.fromkeys([first, *held])
+        return list(leases)
+
+    def _send_renewal(
+        self, due: list[Lease], claims: list[tuple[str, bytes, float]], tokens: list[Token | None]
+    ) -> Iterable[ClaimStatus | None]:
+        """Renew the claims in one entry, and return their statuses; None for those that the cluster has not renewed."""
+        by_seconds: dict[float, dict[NamedClaim, ClaimStatus]] = {}
+        for (name, claim, seconds), token in zip(claims, tokens, strict=True):
+            if token is not None:
+                by_seconds.setdefault(seconds, {})[name, claim] = list(token)
+        for seconds in [seconds for seconds, held in by_seconds.items() if len(held) < GROUP_CLAIMS_MIN]:
+            del by_seconds[seconds]
+            self._groups.pop(seconds, None)  # the nodes let it expire
+        if by_seconds and self._may_use_groups and has_level(self._store_for_attempt(due), GROUPS_LEVEL):
+            try:
+                statuses = self._renew_in_groups(self._store_for_attempt(due), claims, by_seconds)
+                return [statuses.get(one[:2]) for one in claims]
+            except AccessDenied:
+                self._may_use_groups = False
+        return self._store_for_attempt(due).claims_renew(claims)
+
+    def _renew_in_groups(
+        self,
+        store: LeaseCommands,
+        claims: list[tuple[str, bytes, float]],
+        by_seconds: dict[float, dict[NamedClaim, ClaimStatus]],
+    ) -> dict[NamedClaim, ClaimStatus]:
+        """Renew the claims, and return the statuses of the renewed ones.
+
+        by_seconds: the claims that form a group, with their fencing tokens, by the duration of their leases.
+        """
+        singles = [one for one in claims if one[:2] not in by_seconds.get(one[2], ())]
+        groups = {seconds: self._groups.pop(seconds, RenewedGroup(seconds)) for seconds in by_seconds}
+        try:
+            renewals = [group.begin_renewal(by_seconds[seconds]) for seconds, group in groups.items()]
+            of_singles, answers = store.claims_renew_in_groups(singles, renewals)
+            statuses = {one[:2]: status for one, status in zip(singles, of_singles, strict=True)}
+            for group, answer in zip(groups.values(), answers, strict=True):
+                statuses |= group.end_renewal(answer)
+            return statuses
+        finally:
+            self._groups.update(groups)
+
+    def _store_for_attempt(self, due: list[Lease]) -> LeaseCommands:
+        """Return the store with a time limit that ends with the first lease whose loss has to be reported on time."""
+        punctual = [one for one in due if not one.outlasts_outages or (one.token and not one.is_reported)]
+        left_seconds = min((one.seconds_left for one in punctual), default=ATTEMPT_SECONDS)
+        return self._store_with_timeout(min(max(left_seconds, 0.1), ATTEMPT_SECONDS))
 
     def _store_with_timeout(self, timeout_seconds: float) -> LeaseCommands:
         return self._store.with_options(timeout_seconds=timeout_seconds)

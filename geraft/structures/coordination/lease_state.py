@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.structures.base.state import Structure, StructureState, check_seconds
+from geraft.structures.base.state import LEASE_GROUPS_NAME, Structure, StructureState, check_seconds
+from geraft.structures.coordination.lease_groups import GroupRenewal, add_groups, groups_of
 
 ClaimStatus = list[int]
 """The status of a claim: the fencing token [generation, number] if the claim is held, or else one of the constants
@@ -28,7 +29,7 @@ of the short lease may arrive after that, and must not shorten the longer one.
 
 class Leased(Structure):
     """A structure on which callers hold claims. Each claim's expiry time is stored in `deadlines` under the claim's
-    id."""
+    id, unless a lease group has that deadline."""
 
     def claim_status(self, claim: bytes) -> ClaimStatus:
         raise NotImplementedError
@@ -39,6 +40,16 @@ class Leased(Structure):
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
         self.remove(state, name, what)
+
+    def is_renewed_in_group(self, state: StructureState, name: str, what: bytes) -> bool:
+        groups = groups_of(state)
+        return groups is not None and (name, what) in groups.members
+
+    def deleted(self, state: StructureState, name: str) -> None:
+        if (groups := groups_of(state)) is not None:
+            state.context.work += len(groups.members)
+            for member in [member for member in groups.members if member[0] == name]:
+                groups.drop(state, member)
 
 
 class LeaseCommands(StructureState):
@@ -64,6 +75,36 @@ class LeaseCommands(StructureState):
                     self._set_deadline(name, claim, seconds)
             standings.append(standing)
         return standings
+
+    @command
+    def claims_renew_in_groups(
+        self, claims: list[tuple[str, bytes, float]], groups: list[GroupRenewal]
+    ) -> tuple[list[ClaimStatus], list[list[tuple[str, bytes, ClaimStatus]] | None]]:
+        """Renew single claims like claims_renew, and lease groups. Return the statuses of the single claims, and an
+        answer for each group.
+
+        That answer has the name, id and status of each claim that was to join the group, or whose status may have
+        changed. Only held claims join. The answer is None if the renewal of the group was ignored.
+        """
+        for _, seconds, *_ in groups:
+            check_seconds(seconds)
+        renew = type(self).claims_renew.run
+        statuses = renew(self, claims)
+        answers: list[list[tuple[str, bytes, ClaimStatus]] | None] = []
+        for renewal in groups:
+            group, seconds, *_ = renewal
+            all_groups = add_groups(self)
+            joining = all_groups.renew(self, renewal)
+            if joining is None:
+                self._drop_if_empty(LEASE_GROUPS_NAME)
+                answers.append(None)
+                continue
+            of_joining = renew(self, [(*member, seconds) for member in joining])
+            answers.append([(*member, status) for member, status in zip(joining, of_joining, strict=True)])
+            for member, status in zip(joining, of_joining, strict=True):
+                if len(status) == 2:
+                    all_groups.join(self, group, member)
+        return statuses, answers
 
     @command
     def claim_end(self, name: str, claim: bytes, if_waiting: bool = False) -> ClaimStatus:

@@ -19,6 +19,7 @@ from geraft.objects.methods import command, query
 from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.structures.coordination.claims import LEASE_SECONDS, retry_idempotent, with_deadline
+from geraft.structures.coordination.lease_groups import claim_ended
 from geraft.structures.coordination.lease_renewer import Lease, LeasedItem, renewer_of
 from geraft.structures.coordination.lease_state import GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
 from geraft.structures.coordination.schedules import Schedule, parse_schedule
@@ -92,6 +93,7 @@ class OnceState(Leased):
 
     def remove(self, state: StructureState, name: str, claim: bytes) -> None:
         self.deadlines.pop(claim, None)
+        claim_ended(state, name, claim)
         self.unfinished = sorted([*self.unfinished, self.running.pop(claim)[2]])[-UNFINISHED_MAX:]
 
     def latest(self, now: float) -> float:
@@ -198,6 +200,7 @@ class OnceCommands(LeaseCommands):
             return False
         held.deadlines.pop(claim, None)
         del held.running[claim]
+        claim_ended(self, name, claim)
         return True
 
     @query

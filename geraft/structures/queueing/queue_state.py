@@ -15,6 +15,7 @@ from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.structures.base.pages import StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
+from geraft.structures.coordination.lease_groups import claim_ended
 from geraft.structures.coordination.lease_state import GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
 from geraft.watches.notifications import notify
 
@@ -193,6 +194,7 @@ class QueueState(Leased):
         """
         self.deadlines.pop(claim, None)
         *_, number, attempts_max = self.taken.pop(claim)
+        claim_ended(state, name, claim)
         priority, value, attempts, _ = self.messages[number]
         if not counts:
             self.messages[number] = [priority, value, attempts - 1, TAKEN]
@@ -271,6 +273,7 @@ class QueueCommands(LeaseCommands):
         if held is None or claim not in held.taken:
             return False
         held.finish(claim)
+        claim_ended(self, name, claim)
         if got:
             held.got += 1
             self._set_deadline(name, RECEIVED_DEADLINE, WORK_SECONDS)
