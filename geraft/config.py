@@ -198,8 +198,9 @@ class Config:
     """Number of entries that stay in the log although the newest snapshot covers them, for followers that lag a
     little.
 
-    The node keeps only as many trailing entries as fit into cache_bytes_max. A follower that needs older entries
-    fetches the snapshot.
+    The node keeps only as many trailing entries as fit into cache_bytes_max. It also keeps the entries that an absent
+    member lacks while they cost less than a snapshot, unless this setting is below its default. A follower that needs
+    older entries fetches the snapshot.
     """
     feed_log_bytes_max: int = _tunable(1024 * MIB, may_be_zero=True)
     """Maximum number of bytes of the log that are kept for lagging consumers of feeds; 0 to keep nothing for them.

@@ -20,6 +20,7 @@ from geraft.core.snapshots import Snapshot
 
 if TYPE_CHECKING:
     from geraft.core.events import (
+        AbsenceAllowed,
         LogCompacted,
         LogRetentionChanged,
         SnapshotCreated,
@@ -111,6 +112,7 @@ def cut_index(raft: RaftState) -> int:
     - Entries after a snapshot that a follower is fetching, until that follower has reached our newest snapshot.
       Otherwise the follower would be offered one snapshot after another.
     - Entries that feeds need, up to a limit.
+    - Entries that a member lacks, while they cost less than a snapshot and the disk can spare them.
     """
     if len(raft.snapshots.readable) < 2:
         return raft.log.base.index
@@ -122,7 +124,27 @@ def cut_index(raft: RaftState) -> int:
     for progress in raft.leadership.progress.values() if raft.leadership is not None else ():
         if progress.offered is not None and progress.heard_at_seconds >= oldest:
             index = min(index, max(progress.offered.index, progress.match_index))
+    if raft.cut.allowed_after < index:
+        index = min(index, members_need_after(raft))
     return index
+
+
+def members_need_after(raft: RaftState) -> int:
+    """Return the entry after which the log is kept for the members. A member that lacks more gets a snapshot.
+
+    A follower keeps what its leader has named, because it may lead when an absent member returns.
+    """
+    named_index = raft.cut.members_need_after
+    if raft.leadership is None:
+        held = [named_index]
+    else:  # for a member that has not answered in this term, the earlier leader has known more
+        held = [each.match_index or min(named_index, each.next_index - 1) for each in raft.leadership.progress.values()]
+    lowest = max(raft.cut.allowed_after, raft.sendable_after, 1)
+    return min([raft.commit_index, *(index for index in held if index >= lowest)])
+
+
+def note_allowance(raft: RaftState, allowance: AbsenceAllowed) -> None:
+    raft.cut.allowed_after = allowance.after
 
 
 def note_retention(raft: RaftState, needed: LogRetentionChanged) -> None:

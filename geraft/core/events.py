@@ -196,6 +196,17 @@ class LogRetentionChanged:
 
 
 @frozen_dataclass
+class AbsenceAllowed:
+    """The part of the log that may be kept for absent members.
+
+    after: the entries that follow this index cost less than a snapshot, and the disk can spare them; INDEX_MAX if
+    nothing may be kept.
+    """
+
+    after: int
+
+
+@frozen_dataclass
 class EntriesLoaded:
     """Answer to LoadEntries: batches from first_index on; empty if the store no longer has them."""
 
@@ -386,6 +397,7 @@ Event = (
     | AppStateDiverged
     | ReplaceDivergedState
     | LogRetentionChanged
+    | AbsenceAllowed
     | EntriesLoaded
     | PeerConnected
     | PeerDisconnected

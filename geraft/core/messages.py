@@ -142,6 +142,7 @@ class Heartbeat(RaftMessage):
     lease_seconds: the length of the lease that the leader asks for; 0 if it needs no lease. It is None if the leader's
     release does not send the field. The receiver then grants its longest lease.
     read_lease: the read lease that the leader grants the receiver, if any.
+    members_need_after: the entry after which the leader keeps its log for the members; 0 if it is not sent.
     """
 
     commit_index: int
@@ -150,6 +151,7 @@ class Heartbeat(RaftMessage):
     elapsed_us: int = 0
     lease_seconds: float | None = None
     read_lease: ReadLeaseGrant | None = None
+    members_need_after: int = 0
 
 
 @frozen_dataclass

@@ -39,6 +39,7 @@ from geraft.core.effects import (
 )
 from geraft.core.entries import TERM_LEAP_MAX
 from geraft.core.events import (
+    AbsenceAllowed,
     AppCodeEdited,
     Applied,
     AppStateDiverged,
@@ -343,6 +344,7 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         (EVERY_ROLE, SnapshotDamaged, compaction.note_damaged),
         (EVERY_ROLE, LogCompacted, compaction.note_compacted),
         (EVERY_ROLE, LogRetentionChanged, compaction.note_retention),
+        (EVERY_ROLE, AbsenceAllowed, compaction.note_allowance),
         (EVERY_ROLE, SnapshotFetched, snapshot_fetching.take_fetched),
         (EVERY_ROLE, SnapshotFetchFailed, snapshot_fetching.fetch_failed),
         ([Role.LEADER], Propose, _for_leader(replication.append_proposal)),

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from geraft.core import leaving, read_leases, roles
+from geraft.core import compaction, leaving, read_leases, roles
 from geraft.core.effects import AlarmCause, LoadEntries, LogTruncated, ProposalAccepted, ProposalRefused, RefusalReason
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, TermMark, total_bytes
 from geraft.core.messages import (
@@ -108,6 +108,7 @@ def send_heartbeats(raft: RaftState, leader: Leadership) -> None:
     """Start the next heartbeat round with all followers. Later rounds for reads go to the followers that answer
     first."""
     leader.heartbeat_at_seconds = raft.now + heartbeat_pause_seconds(raft, leader)
+    raft.cut.members_need_after = compaction.members_need_after(raft)
     send_round(raft, leader, leader.progress, renews_read_leases=raft.configuration.has_read_leases)
     leader.full_round = leader.round
 
@@ -141,6 +142,7 @@ def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str], *, renew
                 elapsed_us=elapsed_us,
                 lease_seconds=lease_seconds,
                 read_lease=read_leases.grant(raft, leader, id) if renews_read_leases else None,
+                members_need_after=raft.cut.members_need_after,
             ),
         )
 
@@ -542,6 +544,7 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         raft.standing.is_counted = True  # a leader of a release before 0.1.0 names no stores
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):
         raft.commit_to(request.commit_index)
+    raft.cut.members_need_after = request.members_need_after or raft.cut.members_need_after
     if raft.clock.has_leapt(request.term, request.elapsed_us, raft.now):
         raft.alarm(
             f"the log time of {request.sender} has leapt ahead of our own clock: leases and deadlines of the app may"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+TRAILING_ENTRIES = 10_000
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
@@ -29,7 +31,7 @@ class Settings:
     cache_bytes_max: int = 8 << 20
     apply_bytes_max: int = 8 << 20
     leader_priority: int = 0
-    trailing_entries: int = 10_000
+    trailing_entries: int = TRAILING_ENTRIES
     compact_bytes_max: int = 1 << 20
     state_check_entries: int = 0
     read_lease_wanted_seconds: float = 60.0

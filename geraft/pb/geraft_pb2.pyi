@@ -1327,6 +1327,7 @@ class HeartbeatReq(_message.Message):
     ELAPSED_US_FIELD_NUMBER: _builtins.int
     PROMISE_SECONDS_FIELD_NUMBER: _builtins.int
     READ_LEASE_FIELD_NUMBER: _builtins.int
+    MEMBERS_NEED_AFTER_FIELD_NUMBER: _builtins.int
     commit_index: _builtins.int
     """The smaller of the leader's commit index and the last entry that the receiver is known to hold."""
     round: _builtins.int
@@ -1337,6 +1338,8 @@ class HeartbeatReq(_message.Message):
     """Longest time for which the leader asks the receiver not to vote for another server or campaign; 0 if the leader
     needs no such guarantee. Absent in releases that always ask for it.
     """
+    members_need_after: _builtins.int
+    """The entry after which the leader keeps its log for members that are absent or lag; 0 if it is not sent."""
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1357,10 +1360,11 @@ class HeartbeatReq(_message.Message):
         elapsed_us: _builtins.int = ...,
         promise_seconds: _builtins.float | None = ...,
         read_lease: Global___ReadLeaseGrant | None = ...,
+        members_need_after: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "header", b"header", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "told", b"told"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "commit_index", b"commit_index", "elapsed_us", b"elapsed_us", "header", b"header", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "round", b"round", "told", b"told"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "commit_index", b"commit_index", "elapsed_us", b"elapsed_us", "header", b"header", "members_need_after", b"members_need_after", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "round", b"round", "told", b"told"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__promise_seconds: _TypeAlias = _typing.Literal["promise_seconds"]  # noqa: Y015
     _WhichOneofArgType__promise_seconds: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds"]  # noqa: Y015

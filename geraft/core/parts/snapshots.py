@@ -66,7 +66,15 @@ class LogCut:
     base_index: the index of the entry before the log.
     """
 
-    __slots__ = ("feed_entries_max", "feeds_need_after", "futile_index", "step_index", "target_index")
+    __slots__ = (
+        "allowed_after",
+        "feed_entries_max",
+        "feeds_need_after",
+        "futile_index",
+        "members_need_after",
+        "step_index",
+        "target_index",
+    )
 
     def __init__(self, base_index: int) -> None:
         self.target_index = base_index  # a cut is under way while this is above the base of the log
@@ -74,6 +82,8 @@ class LogCut:
         self.futile_index = 0  # no whole batch ends up to there, so a cut frees nothing
         self.feeds_need_after = INDEX_MAX  # feeds need the entries after this one
         self.feed_entries_max = 0  # the most entries that are kept for feeds
+        self.members_need_after = 0  # as in the last Heartbeat that this server has sent or received
+        self.allowed_after = INDEX_MAX  # as in AbsenceAllowed
 
     def keep_for_feeds(self, needed: LogRetentionChanged) -> None:
         """Store which entries feeds need."""

@@ -7,6 +7,7 @@ last_snapshot       the snapshot that a node makes as it stops, if its app's cod
 snapshot_catalogue  which snapshots exist, are readable, and may be deleted
 snapshot_fetch      a snapshot that streams from the leader into the app
 fetch_room          whether the disk has room for such a snapshot, now or after an absence
+absence_allowance   how much of the log may be kept, so that an absent member needs no snapshot
 
 A snapshot is made in three steps:
 
@@ -17,7 +18,8 @@ A snapshot is made in three steps:
    it in the log store, in order with the entries. A record is written after the snapshot's bytes are durable, and is
    deleted before them.
 3. The core cuts the log up to the previous snapshot, in bounded steps. It keeps the entries that a follower needs while
-   that follower fetches a snapshot or catches up. The manager deletes all but the two newest snapshots.
+   that follower fetches a snapshot or catches up, and those that an absent member lacks. The manager deletes all but
+   the two newest snapshots.
 
 A follower that needs removed entries receives an offer, fetches the snapshot with GetSnapshot, and streams it into
 save_snapshot. The fetch starts again if the leader changes. The fetched snapshot is dropped if the follower has

@@ -53,6 +53,7 @@ from geraft.runtime.reports.measurements import TraceSpans
 from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals, StallReporter
 from geraft.runtime.reports.readiness import Readiness
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.snapshots.absence_allowance import AbsenceAllowance
 from geraft.runtime.snapshots.fetch_room import FetchRoom
 from geraft.runtime.snapshots.snapshot_manager import PeriodicFold, SnapshotManager
 from geraft.runtime.space_reclaimer import SpaceReclaimer
@@ -175,13 +176,20 @@ class NodeComponents:
         )
         self.snapshot_manager.tune(settings.compaction_log_bytes)
         self.fetch_room = FetchRoom(app, extension, self.disk, self.snapshot_manager, storage.path)
-        self.disk.on_measured = self.fetch_room.measure
+        self.absence_allowance = AbsenceAllowance(
+            applier, self.snapshot_manager, self.disk, events.put_without_waking, settings.core.trailing_entries
+        )
+        self.disk.on_measured = self._note_free_space
         applier.limit_fetches(self.fetch_room)
         self.applied_log = AppliedLog(applier, storage, self.snapshot_manager, lambda: self.raft.durable_index)
         self.key_authorizer = KeyAuthorizer(app, lambda: applier.cluster_state.access)
         self.readers = self.readers_kind(
             app, settings.read_threads, on_crash, app_pool, self.key_authorizer, applier.read_gate
         )
+
+    def _note_free_space(self) -> None:
+        self.absence_allowance.measure()
+        self.fetch_room.measure()
 
     def _compact_log(self, effect: CompactLog) -> None:
         """Have the store cut the log, unless a restart may lose the snapshots (docs/hazards.md, rule 44)."""
@@ -455,4 +463,5 @@ class NodeComponents:
         self.compactor.tune(settings.compaction_interval_seconds)
         self.snapshot_manager.tune(settings.compaction_log_bytes)
         self.disk.wanted_bytes = settings.disk_reserve_bytes
+        self.absence_allowance.trailing_entries = settings.core.trailing_entries
         self.feed_retention.log_bytes_max = settings.feed_log_bytes_max

@@ -180,6 +180,7 @@ def encode_in_pieces(
                 elapsed_us=message.elapsed_us,
                 promise_seconds=message.lease_seconds,
                 read_lease=pb.ReadLeaseGrant(**message.read_lease._asdict()) if message.read_lease else None,
+                members_need_after=message.members_need_after,
             )
         case HeartbeatReply():
             record = pb.HeartbeatRep(
@@ -438,6 +439,7 @@ def heartbeat(record: pb.HeartbeatReq) -> Heartbeat:
         elapsed_us=_checked_time(record.elapsed_us),
         lease_seconds=_checked_silence(record.promise_seconds) if record.HasField("promise_seconds") else None,
         read_lease=_decode_read_lease(record.read_lease) if record.HasField("read_lease") else None,
+        members_need_after=checked_index(record.members_need_after),
     )
 
 
