@@ -334,6 +334,11 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         make = self._copies.pop(snapshot_index, None) or _begin_snapshot(self.app)
         return lambda: _chunks_of(make())
 
+    def begin_unrecorded_chunks(self) -> Callable[[], Iterable[bytes]]:
+        """Like begin_chunks(), for a copy that does not become a snapshot of the node."""
+        make = _begin_snapshot(self.app)
+        return lambda: _chunks_of(make())
+
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
         make = self.begin_chunks(snapshot_index)
         return lambda: self.save_in_repository(snapshot_index, make())

@@ -11,6 +11,8 @@ directory    PageStores: the files of all databases of a node, at its start and 
 fallback     finds the newest snapshot whose pages are whole, for a starting node and for geraft recover
 files/       the page store of one database: append-only files, which all processes of the machine read
 file_care    FileCare: once a second, starts the repairs, verifications and snapshots that the files need
+checkpoints  Checkpoints: lets a node with full snapshots start without reading all its data
+second_copy  SecondCopyCheck: reads the snapshot and the log that such a start has not read
 upkeep       FileUpkeep: verifies cold pages, and decides when cleaning and snapshots free space
 room         the free space that they need for that
 snapshots/   full snapshots, and those that refer to the files

@@ -39,7 +39,7 @@ from geraft.pages.files.names import FoundFile, databases_path
 from geraft.pages.files.version import Version
 from geraft.pages.room import SENT_PAGE_BYTES, room_for_fetch
 from geraft.pages.snapshots.checksums import Measure, MeasuredChunks, PageMeasures
-from geraft.pages.snapshots.kept import KeptSnapshots
+from geraft.pages.snapshots.kept import KeptSnapshots, SaveChunks
 from geraft.pages.snapshots.references import as_full_snapshot, split_reference
 from geraft.pages.snapshots.stream import (
     MAGIC,
@@ -74,7 +74,7 @@ DROPPED_MAX = 100
 MARK_END_MAX = 64
 """The mark of a database's command ends within so many bytes of a log entry, also after the numbers of a session."""
 SHRUNK_BYTES = 4 * 2**20
-"""A commit that cuts off or replaces this size and a quarter of a database is followed by a snapshot."""
+"""A commit that cuts off or replaces this size, and a quarter of what a snapshot costs, is followed by a snapshot."""
 FREEING_SECONDS = (1, 2, 4, 8, 16, 32, 64, 128)
 """Times after such a commit at which an idle cluster gets an entry. Only with further entries do the nodes replace
 their spare snapshot and cut their log."""
@@ -168,6 +168,11 @@ class DatabasesApp(TimedAppAdapter):
     def databases_directory(self) -> str:
         """The directory of the page stores. Any thread."""
         return self._files.path
+
+    @property
+    def has_default_repository(self) -> bool:
+        """Whether the snapshots are files beside the log."""
+        return bool(self._beside)
 
     def find_files(self) -> list[FoundFile]:
         """Return the files of all page stores, without opening them."""
@@ -480,10 +485,16 @@ class DatabasesApp(TimedAppAdapter):
             database.staged_count = database.staged_last = 0
             freed_count = database.head.page_count + staged_count - head.page_count
             database.head = head
-            self._has_shrunk |= freed_count * PAGE_BYTES >= SHRUNK_BYTES and 3 * freed_count >= head.page_count
+            if (freed_bytes := freed_count * PAGE_BYTES) >= SHRUNK_BYTES:
+                self._has_shrunk |= 3 * freed_bytes >= self._snapshot_cost_bytes(database)
             self._files.delete_if_unused()
         self._remove_writers(name, [head.token])
         return is_accepted
+
+    def _snapshot_cost_bytes(self, changed: DatabaseState) -> int:
+        """Return the size against which the freed pages of a database are weighed. A full snapshot copies all data."""
+        databases = [changed] if self._may_refer() else self._databases.values()
+        return self.kept_snapshots.own_bytes + sum(database.head.page_count for database in databases) * PAGE_BYTES
 
     # The hash of the state
 
@@ -530,7 +541,10 @@ class DatabasesApp(TimedAppAdapter):
         return self._count_voters() >= REFERRING_VOTERS_MIN or not self._upkeep.can_leave_references()
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
-        store_copy = self._copy_state(snapshot_index)
+        return self._covering(self._copy_state(snapshot_index))
+
+    def _covering(self, store_copy: Callable[[], None]) -> Callable[[], None]:
+        """Return a function that stores the copy, and then notes which commands the measured structures include."""
         command_bytes = self._command_bytes
 
         def store() -> None:
@@ -603,9 +617,50 @@ class DatabasesApp(TimedAppAdapter):
         self._files.install(
             snapshot, {} if reference is None else reference.roots, snapshot_index or 0, self._read_entry
         )
+        self._continue_with(snapshot.databases)
+
+    def _continue_with(self, databases: dict[str, DatabaseState]) -> None:
+        """Adopt the state of the installed page stores. Only the first installation may reuse files."""
         self._read_entry = None
-        self._databases = snapshot.databases
+        self._databases = databases
         wait_for_disk(self._upkeep.plan)  # the replay of the log cleans before the first regular turn
+
+    # Checkpoints (checkpoints.py)
+
+    def may_keep_checkpoint(self) -> bool:
+        """Return whether the snapshots are full ones, and the disk has room to spare. Any thread."""
+        has_full_snapshots = not self._may_refer() and not self.kept_snapshots.has_reference
+        return has_full_snapshots and bool(self._databases) and not self._upkeep.is_tight
+
+    def wants_checkpoint(self, log_bytes: int, bytes_min: int, *, has_one: bool) -> bool:
+        """See FileUpkeep.wants_checkpoint. Any thread."""
+        return self._upkeep.wants_checkpoint(log_bytes, bytes_min, has_one=has_one) and self.may_keep_checkpoint()
+
+    def copy_checkpoint(self, save: SaveChunks) -> Callable[[], None] | None:
+        """Like copy_snapshot(), for a reference that is stored by `save`. Return None if it is too early for a copy."""
+        if self.is_any_ahead() or not self.app._geraft_user_class.prepare_snapshot():
+            return None
+        self._files.check_for_damage()
+        state = encode_state(self._databases)
+        pending = self.kept_snapshots.begin_reference(self._versions())
+        make_structures = self.begin_unrecorded_chunks()
+        return self._covering(
+            lambda: self.kept_snapshots.save_checkpoint(save, pending, encode_start(state, make_structures()))
+        )
+
+    def install_checkpoint(self, stored: Iterable[bytes], index: int) -> None:
+        """Start from the reference of a checkpoint. After an error, install_snapshot() can still start the node."""
+        self._announce()
+        reference, chunks = split_reference(stored)
+        snapshot = decode_snapshot(chunks)
+        if reference is None or self._read_entry is None:
+            raise StorageCorrupt("it has no roots")
+        stores = self._files.open_checkpoint(snapshot, reference.roots, index, self._read_entry)
+        self.kept_snapshots.own_bytes = sum(map(len, snapshot.pieces))
+        self.app.restore(snapshot.take_structures())
+        self.kept_snapshots.note_checkpoint(reference)
+        self._files.replace_stores(stores)
+        self._continue_with(snapshot.databases)
 
 
 def may_change_databases(command: bytes) -> bool:

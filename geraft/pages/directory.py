@@ -179,14 +179,9 @@ class PageStores:
         """
         stores: dict[str, PageStore] = {}
         if read_entry is not None:
-            for name in {found.name for found in self.find_files() if found.kind is FileKind.ROOT}:
-                record = record_of_history(self.path, name, snapshot, index, read_entry)
-                synced = roots.get(name, EMPTY_ROOT).sizes
-                if record and (version := open_if_whole(store_prefix(self.path, name), record.root, synced)):
-                    stores[name] = PageStore(version, record.lineage)
-            self._replace_stores(dict(stores))  # frees the space of all others, before any is built
-        with_pages = {name for name, state in snapshot.databases.items() if state.head.version or state.staged_count}
-        missing = with_pages - stores.keys()
+            stores = self._open_newest(snapshot, roots, index, read_entry)
+            self.replace_stores(dict(stores))  # frees the space of all others, before any is built
+        missing = _names_with_pages(snapshot) - stores.keys()
         built = self.build(snapshot, stores) if missing - roots.keys() else {}
         lost = {}
         for name in missing:
@@ -200,15 +195,42 @@ class PageStores:
                     path=error.path,
                 )
                 log.error("%s", lost[name])
-        self._replace_stores(stores)
+        self.replace_stores(stores)
         self.lost = lost
+
+    def open_checkpoint(
+        self, snapshot: DecodedSnapshot, roots: Mapping[str, Root], index: int, read_entry: ReadEntry
+    ) -> dict[str, PageStore]:
+        """Return the stores for a start from a checkpoint, without showing them. The arguments are those of install().
+
+        Raises PagesDamaged unless each database is whole, because only the full snapshot can rebuild it.
+        """
+        stores = self._open_newest(snapshot, roots, index, read_entry)
+        for name in _names_with_pages(snapshot) - stores.keys():
+            prefix = store_prefix(self.path, name)
+            if (version := open_if_whole(prefix, roots[name], roots[name].sizes)) is None:
+                raise PagesDamaged(f"a file of the database {name!r} is missing or damaged", path=prefix)
+            stores[name] = PageStore(version, new_lineage())
+        return stores
+
+    def _open_newest(
+        self, snapshot: DecodedSnapshot, roots: Mapping[str, Root], index: int, read_entry: ReadEntry
+    ) -> dict[str, PageStore]:
+        """Return the stores whose root files belong to this history, and whose pages are whole."""
+        stores = {}
+        for name in {found.name for found in self.find_files() if found.kind is FileKind.ROOT}:
+            record = record_of_history(self.path, name, snapshot, index, read_entry)
+            synced = roots.get(name, EMPTY_ROOT).sizes
+            if record and (version := open_if_whole(store_prefix(self.path, name), record.root, synced)):
+                stores[name] = PageStore(version, record.lineage)
+        return stores
 
     def _open_root(self, name: str, root: Root) -> Version:
         """Open the root of a snapshot. A damaged page leaves its file marked, and the other pages readable."""
         prefix = store_prefix(self.path, name)
         return open_if_whole(prefix, root, root.sizes) or open_synced(prefix, root)
 
-    def _replace_stores(self, stores: dict[str, PageStore]) -> None:
+    def replace_stores(self, stores: dict[str, PageStore]) -> None:
         """Show these stores to the readers, and then delete all other files."""
         for store in stores.values():
             store.publish()
@@ -216,6 +238,10 @@ class PageStores:
             _show_nothing(store_prefix(self.path, name))
         self.stores = stores
         self.delete_unused()
+
+
+def _names_with_pages(snapshot: DecodedSnapshot) -> set[str]:
+    return {name for name, state in snapshot.databases.items() if state.head.version or state.staged_count}
 
 
 def _show_nothing(prefix: str) -> None:

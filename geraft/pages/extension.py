@@ -11,15 +11,17 @@ from geraft.errors import StorageError
 from geraft.objects.app import ObjectApp
 from geraft.objects.extension import ObjectExtension
 from geraft.pages.app import DatabasesApp, may_change_databases
+from geraft.pages.checkpoints import Checkpoints
 from geraft.pages.commands import MARK
 from geraft.pages.directory import is_made_by, read_record
 from geraft.pages.fallback import ReadLog
 from geraft.pages.file_care import FileCare
 from geraft.pages.files.names import FileKind
+from geraft.pages.second_copy import SecondCopyCheck
 from geraft.pages.state import Head
 from geraft.replicated.fetch_need import FetchNeed
 from geraft.replicated.space_needs import SpaceNeed, UpkeepRoom
-from geraft.runtime.extension import AppFiles
+from geraft.runtime.extension import AppFiles, ResumedState
 from geraft.simple import SnapshotRepository
 
 if TYPE_CHECKING:
@@ -49,6 +51,9 @@ class DatabasesExtension(ObjectExtension):
         self._app = app
         self._is_wrapped = outer is not app
         self._file_care: FileCare | None = None
+        self._checkpoints: Checkpoints | None = None
+        self._unread: tuple[ReadLog, int] | None = None
+        """The log and the last entry of it that the start has skipped, if it has used a checkpoint."""
         self.read_past = None if self._is_wrapped else app.read_past
         self.may_change_files = may_change_databases
 
@@ -97,19 +102,42 @@ class DatabasesExtension(ObjectExtension):
             return {}  # the class may have been edited since the older snapshot, so the node fetches the state instead
         return self._app.snapshots_to_skip(state, read_log, reads_all=not has_other_voters)
 
+    def resume(self, state: StoredState, read_log: ReadLog) -> ResumedState | None:
+        if self._is_wrapped or not self._app.has_default_repository:
+            return None
+        self._checkpoints = Checkpoints(self._app, self._rules_out_checkpoint)
+        if resumed := self._checkpoints.resume(state, read_log):
+            self._unread = read_log, resumed.last_index
+        return resumed
+
+    def _rules_out_checkpoint(self, snapshot_index: int) -> bool:
+        """Return whether the state of the user's class may differ from that in this snapshot. After an edit of the
+        class, such a checkpoint would hide that the log no longer leads to it (rule 20)."""
+        return self.is_editable and (not snapshot_index or self._checks.has_run_after(snapshot_index))
+
     def on_start(self, node: NodeView) -> int:
         from geraft.pages.leases.write_leases import WriteLeaseHandler  # here, as only the process of a node needs it
 
         app = self._app
         self._leases = WriteLeaseHandler(app.state_of, node.loop)
         if node.snapshots_path:
-            self._file_care = FileCare(app, node)
+            second_copy = SecondCopyCheck(node, *self._unread) if self._unread is not None else None
+            self._file_care = FileCare(app, node, self._checkpoints, second_copy)
+        if self._checkpoints is not None:
+            self._checkpoints.connect(node)
         if not self._is_wrapped:
             app.allow_references(node.raft.count_voters)
         app.allow_write_behind(node.raft.has_peers)
         app.use_wall_clock(node.wall_clock)
         app.name_source(node.raft.id, node.raft.term_began_us)
         return super().on_start(node)
+
+    def has_last_work(self) -> bool:
+        return self._checkpoints is not None and self._checkpoints.is_due_at_stop()
+
+    def after_last_entry(self) -> None:
+        if self._checkpoints is not None:
+            self._checkpoints.make_at_stop()
 
     def on_conflict(self) -> None:
         self._app.hide_files()
@@ -119,6 +147,8 @@ class DatabasesExtension(ObjectExtension):
 
     def on_stop(self) -> None:
         super().on_stop()
+        if self._file_care is not None:
+            self._file_care.end()
         self._app.close_files()
 
     # Applying entries

@@ -47,6 +47,8 @@ class FileUpkeep:
         self._space = DiskSpace()
         """The last measurement of the disk, with the default reserve."""
         self._budget = CleaningBudget()
+        self._unused_bytes = 0
+        """The last result of _pinned_bytes()."""
         self._plain_snapshots = 0
         """The number of full snapshots in a row that have no staged pages. Those of earlier runs do not count."""
 
@@ -85,7 +87,8 @@ class FileUpkeep:
             store.budget = budget
         with suppress(OSError):
             self._space = disk_space(self._files.path) if stores else DiskSpace()
-        borrowed_bytes = max(budget.taken_bytes, self._pinned_bytes())
+        self._unused_bytes = self._pinned_bytes()
+        borrowed_bytes = max(budget.taken_bytes, self._unused_bytes)
         if not any(store.is_cleaning for store in stores):
             budget.taken_bytes = 0
 
@@ -100,7 +103,7 @@ class FileUpkeep:
             budget.left_bytes = min(budget.left_bytes, free_bytes - snapshot_bytes)
 
     def _pinned_bytes(self) -> int:
-        """Return the size of the files that only snapshots need, also those that are being sent."""
+        """Return the size of the files that only a checkpoint or snapshots need, also those that are being sent."""
         size_bytes = 0
         for path in self._snapshots.needed_paths() - self._paths_in_use():
             with suppress(OSError):
@@ -170,6 +173,23 @@ class FileUpkeep:
         if self._budget.is_tight:
             return dead_bytes > 0
         return dead_bytes >= max(DEAD_BYTES_MIN, DEAD_SHARE_MAX * data_bytes, self._snapshots.own_bytes)
+
+    @property
+    def is_tight(self) -> bool:
+        return self._budget.is_tight
+
+    def wants_checkpoint(self, log_bytes: int, bytes_min: int, *, has_one: bool) -> bool:
+        """Return whether a new checkpoint is worth its size, and the disk has room to spare for it. Any thread.
+
+        log_bytes: the size of the log that a start would apply. has_one: whether it would begin at a checkpoint.
+        bytes_min: the least size that the new checkpoint must spare that start.
+        """
+        own_bytes = self._snapshots.own_bytes
+        if self._budget.is_tight or self._budget.left_bytes < 2 * (own_bytes + min(log_bytes, bytes_min)):
+            return False
+        data_bytes = self._data_bytes()
+        is_wasteful = self._unused_bytes >= max(DEAD_BYTES_MIN, DEAD_SHARE_MAX * data_bytes, own_bytes)
+        return is_wasteful or max(log_bytes, 0 if has_one else data_bytes) >= max(bytes_min, own_bytes)
 
     def note_full_snapshot(self) -> None:
         self._plain_snapshots = 0 if self._has_staged_pages() else self._plain_snapshots + 1

@@ -49,6 +49,19 @@ class AppFiles(NamedTuple):
     logged_index: int = 0
 
 
+class ResumedState(NamedTuple):
+    """The state that an app has restored from its own files.
+
+    last_index: the last entry that the state includes.
+    sessions: the encoded ClusterState after that entry.
+    log_bytes: the size of the log between the newest snapshot and that entry.
+    """
+
+    last_index: int
+    sessions: bytes
+    log_bytes: int
+
+
 class NodeExtension:
     """The hooks that one node calls for its app. This base class extends nothing, and serves all other apps.
 
@@ -65,6 +78,14 @@ class NodeExtension:
         state, read_log: as for before_restore.
         """
         return AppFiles()
+
+    def resume(self, state: StoredState, read_log: Callable[[int, int, int], list[EntryBatch]]) -> ResumedState | None:
+        """Restore the app from its own files, to a state at or after the newest snapshot. Return None if the node must
+        install a snapshot instead. Called after before_restore, and with its arguments.
+
+        Databases need it, so that a node with full snapshots starts without reading all its data.
+        """
+        return None
 
     def before_restore(
         self, state: StoredState, read_log: Callable[[int, int, int], list[EntryBatch]]
@@ -117,6 +138,16 @@ class NodeExtension:
         Objects need it, so that a class that is edited before the next start has no old entries to apply.
         """
         return False
+
+    def has_last_work(self) -> bool:
+        """Return whether a regular stop should give after_last_entry the time that it needs. Any thread."""
+        return False
+
+    def after_last_entry(self) -> None:
+        """The node stops regularly, and has made its last snapshot. Called only if has_last_work or is_editable.
+
+        Databases make a checkpoint, so that the next start applies no entry again.
+        """
 
     def on_conflict(self) -> None:
         """The node fails, as its log contradicts the leader's. Keep other processes from reading the app's files.

@@ -3,15 +3,17 @@ transport."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from geraft.calls.requests import Call
-from geraft.core.entries import EntryId
+from geraft.core.entries import EntryId, EntryTime
 from geraft.core.raft import Raft
 from geraft.core.reads import answer_follower, confirming_term
 from geraft.core.snapshots import Snapshot
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.sessions import SessionTable
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
@@ -140,8 +142,19 @@ class LoopView:
 class ApplierView(Protocol):
     """The members of applying.applier.Applier that an extension may use. That class documents them."""
 
+    apply_error: str
+
+    @property
+    def applied_index(self) -> int: ...
+
     @property
     def last_whole_index(self) -> int: ...
+
+    @property
+    def cluster_state(self) -> ClusterState: ...
+
+    @property
+    def time(self) -> EntryTime: ...
 
     @property
     def feed_indexes(self) -> list[int]: ...
@@ -158,6 +171,14 @@ class ApplierView(Protocol):
 class SnapshotsView(Protocol):
     """The members of snapshots.snapshot_manager.SnapshotManager that an extension may use. That class documents
     them."""
+
+    log_bytes_min: int
+
+    @property
+    def reading(self) -> Callable[[EntryId], AbstractContextManager[tuple[Snapshot, Iterator[bytes]]]]: ...
+
+    @property
+    def uncovered_bytes(self) -> int: ...
 
     @property
     def newest(self) -> Snapshot | None: ...
@@ -180,6 +201,8 @@ class SnapshotsView(Protocol):
     def make(self) -> None: ...
 
     def run_in_background(self, run: Callable[[], None]) -> None: ...
+
+    def store_in_background(self, store: Callable[[], None]) -> None: ...
 
 
 class NodeView(NamedTuple):

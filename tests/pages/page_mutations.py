@@ -377,8 +377,8 @@ MUTATIONS = (
     Mutation(
         "a stored reference keeps no files",
         "snapshots/kept.py",
-        "paths.union(*self._synced.copy().values())",
-        "paths",
+        "paths.union(*self._synced.copy().values(), ",
+        "paths.union(",
         ("test_rule_34_stored_reference_keeps_its_files_until_it_is_deleted",),
     ),
     Mutation(

@@ -46,6 +46,17 @@ def test_replay_after_a_vacuum_asks_for_the_snapshot_and_the_files_shrink() -> N
         assert size_bytes(node) < 10**5 and node.pages == {1: page("c"), 2: page("a")}
 
 
+@pytest.mark.parametrize(("refers", "request_"), [(False, MakeSnapshot.NONE), (True, MakeSnapshot.COPY)])
+def test_change_of_one_database_asks_for_no_copy_of_larger_ones(refers: bool, request_: MakeSnapshot) -> None:
+    with single_app(refers=refers) as node:
+        node.commit_pages(dict.fromkeys(range(1, 4001), page("u")), name="uploads")
+        node.commit_pages(dict.fromkeys(range(1, 1201), page("a")))
+        assert node.commit("b", 1, "w")  # it cuts off nearly all pages
+        node.restart(replays=False)
+        requests = [node.app.process_write(command, index)[1] for index, command in enumerate(node.log, 1)]
+        assert requests[-1] == request_
+
+
 @pytest.mark.parametrize(("reserve_bytes", "is_kept"), [(0, True), (2**60, False)])
 def test_small_database_keeps_a_half_dead_file_unless_the_disk_is_tight(reserve_bytes: int, is_kept: bool) -> None:
     with single_app() as node:

@@ -80,6 +80,10 @@ class UserClassChecks:
         """The size of the state when it was last encoded."""
         return self._copier.state_bytes
 
+    def has_run_after(self, index: int) -> bool:
+        """Return whether a command or time_passed of the user has run for a later entry than this one."""
+        return max(self._last.command_index, self._last.time_index) > index
+
     def way_out(self, index: int) -> str:
         """Return how an operator can omit the command of this entry; "" unless it was begun last. Any thread."""
         return omit_instructions(index, self._last.begun_request) if index == self._last.begun_index else ""
@@ -163,7 +167,7 @@ class UserClassChecks:
         snapshot_index: the index of the node's newest snapshot. feed_indexes: the positions of the consumers of feeds.
         """
         last = self._last
-        if max(last.command_index, last.time_index) <= snapshot_index:
+        if not self.has_run_after(snapshot_index):
             return False
         if self._check.last_index:
             raise SnapshotFailed("the replay after its start is not complete")

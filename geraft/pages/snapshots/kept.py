@@ -16,6 +16,8 @@ from geraft.pages.files.version import Version
 from geraft.pages.snapshots.checksums import Measure, PageMeasures
 from geraft.pages.snapshots.references import Reference, sizes_by_path, split_reference
 
+SaveChunks = Callable[[Iterable[bytes]], None]
+
 
 class PendingReference:
     """The versions of a reference that is not stored yet, by name. Their files are kept while this object exists."""
@@ -48,6 +50,8 @@ class KeptSnapshots:
         """The header of each stored snapshot, by index; None for a full snapshot."""
         self._synced: dict[int, dict[str, int]] = {}
         """The data files that each snapshot needs, with the number of their blocks that it has synced."""
+        self._of_checkpoint: dict[str, int] = {}
+        """The same for the checkpoint."""
         self._pending: list[weakref.ref[PendingReference]] = []
         self._measures = PageMeasures()
         self.own_bytes = 0
@@ -103,18 +107,33 @@ class KeptSnapshots:
 
         pages: the result of measure_pages(). start: the full snapshot up to its pages.
         """
+        reference = self._sync_all(pending, pages)
+        self._save(index, chain([reference.encode()], start))
+        self.note(index, reference)
+
+    def save_checkpoint(self, save: SaveChunks, pending: PendingReference, start: Iterable[bytes]) -> None:
+        """Like save_reference(), for a reference that this function stores outside the repository."""
+        reference = self._sync_all(pending, Measure())
+        save(chain([reference.encode()], self.count_own(start)))
+        self.note_checkpoint(reference)
+
+    def note_checkpoint(self, reference: Reference) -> None:
+        self._of_checkpoint = sizes_by_path(self._directory(), reference.roots)
+
+    def forget_checkpoint(self) -> None:
+        self._of_checkpoint = {}
+
+    def _sync_all(self, pending: PendingReference, pages: Measure) -> Reference:
         with opening_errors(self._directory()):
             for version in pending.versions.values():
                 wait_for_disk(self._sync, version)
         with storage_errors(self._directory()):
             if os.path.isdir(self._directory()):
                 sync(self._directory())
-        reference = Reference(pages, {name: version.root for name, version in pending.versions.items()})
-        self._save(index, chain([reference.encode()], start))
-        self.note(index, reference)
+        return Reference(pages, {name: version.root for name, version in pending.versions.items()})
 
     def _sync(self, version: Version) -> None:
-        earlier = self._synced.copy().values()
+        earlier = [*self._synced.copy().values(), self._of_checkpoint]
         for file, size in version.root.sizes.items():
             path = data_path(version.files.prefix, file)
             if os.stat(path).st_size < size * PAGE_BYTES:
@@ -147,11 +166,11 @@ class KeptSnapshots:
         return 0 if reference is None else reference.pages.size_bytes
 
     def needed_paths(self) -> set[str]:
-        """Return the data files that a stored or pending snapshot needs. On the applier's thread."""
+        """Return the data files that a stored or pending snapshot or checkpoint needs. On the applier's thread."""
         paths: set[str] = set()
         for pending in filter(None, [one() for one in self._pending]):  # first, as they become stored meanwhile
             paths.update(sizes_by_path(self._directory(), {name: one.root for name, one in pending.versions.items()}))
-        return paths.union(*self._synced.copy().values())
+        return paths.union(*self._synced.copy().values(), self._of_checkpoint)
 
     def newest_two(self) -> list[Reference | None]:
         """Return the headers of the snapshots that the node keeps, the newest last. It keeps an older one only while

@@ -292,6 +292,10 @@ class Applier(WorkerThread):
         """
         return self._installer.resume_from_app_disk(state)
 
+    def resume_after(self, index: int, sessions: bytes) -> None:
+        """Continue after this entry, whose state the app has restored from its own files. On the applier's thread."""
+        self._installer.resume_after(index, sessions)
+
     def resume_from_snapshot(self, snapshot: Snapshot | None) -> None:
         """Continue after the snapshot, which the app has installed. On the applier's thread."""
         if snapshot is not None:

@@ -77,14 +77,17 @@ class Installer:
         found = self._app_disk.open(state) if self._app_disk is not None else None
         if found is None:
             return False
-        self._progress.reset_to(found.last_entry.index)
-        self._batches.restore(found.sessions)
+        self.resume_after(found.last_entry.index, found.sessions)
         return True
+
+    def resume_after(self, index: int, sessions: bytes) -> None:
+        """Continue after this entry, whose state the app has. sessions: the encoded ClusterState after it."""
+        self._progress.reset_to(index)
+        self._batches.restore(sessions)
 
     def resume_from_snapshot(self, snapshot: Snapshot) -> None:
         """Continue after a snapshot that the app has installed at the start. Exceptions of the app propagate."""
-        self._progress.reset_to(snapshot.index)
-        self._batches.restore(snapshot.sessions)
+        self.resume_after(snapshot.index, snapshot.sessions)
         if self._app_disk is not None:
             self._app_disk.commit_without_retries(snapshot.last_entry, self._batches.cluster_state)
 

@@ -22,8 +22,16 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 
+def do_last_work(parts: NodeComponents) -> None:
+    """Save what the next start needs. This is the applier's last task."""
+    if parts.extension.is_editable:
+        make_last_snapshot(parts)
+    if parts.snapshot_manager.ended and parts.store_opener.is_open:
+        parts.extension.after_last_entry()
+
+
 def make_last_snapshot(parts: NodeComponents) -> None:
-    """Make a snapshot if the app's extension wants one. This is the applier's last task."""
+    """Make a snapshot if the app's extension wants one."""
     applier, catalogue = parts.applier, parts.snapshot_manager.catalogue
     index = applier.last_whole_index
     if index <= catalogue.newest_index or not parts.snapshot_manager.ended:

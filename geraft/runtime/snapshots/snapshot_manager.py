@@ -209,6 +209,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._is_unsupported = False  # whether the app has turned out to make no snapshots
         self._due_bytes = math.inf  # growth that starts the next one
         self.has_oversized_spare = False  # whether the state has shrunk, so that another snapshot frees much space
+        self._is_storing_other = False  # whether a copy of the state that is no snapshot waits or is being stored
         self._has_background_request = False  # whether a snapshot for which no caller waits has no index yet
         self._guard = native_lock()  # guards the following; never held across a wait
         self._phase = ManagerPhase.READY
@@ -242,7 +243,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     @property
     def is_storing(self) -> bool:
         """Whether a copy of the state is being stored, or waits for that."""
-        return self._phase is ManagerPhase.STORING_COPY or self._copy is not None
+        return self._phase is ManagerPhase.STORING_COPY or self._copy is not None or self._is_storing_other
 
     @property
     def is_replacing(self) -> bool:
@@ -260,7 +261,12 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def next_size_bytes(self) -> int:
         """The size of a snapshot of the present state, if each entry since the newest one has added its own size."""
         newest = self.newest
-        return (newest.size_bytes if newest is not None else 0) + self._applied_bytes - self._covered_bytes
+        return (newest.size_bytes if newest is not None else 0) + self.uncovered_bytes
+
+    @property
+    def uncovered_bytes(self) -> int:
+        """The growth of the log since the newest snapshot."""
+        return self._applied_bytes - self._covered_bytes
 
     @property
     def failures(self) -> int:
@@ -291,6 +297,14 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         written_bytes = newest.size_bytes - self._extension.shared_bytes(newest.index) if newest is not None else 0
         size_bytes = max(self.log_bytes_min, written_bytes)
         self._due_bytes = size_bytes * 2.0**self._failures if self.log_bytes_min else math.inf
+
+    def schedule_first(self, skipped_bytes: int = 0) -> None:
+        """Schedule the first snapshot of a starting node, once its newest snapshot is known.
+
+        skipped_bytes: the size of the log after that snapshot which the node does not apply again.
+        """
+        self._grown_bytes = self._applied_bytes = skipped_bytes
+        self._set_due()
 
     def log_grew(self, size_bytes: int) -> None:
         """Add the size of a batch to the log's growth, and start a snapshot if one is due. On the applier's thread."""
@@ -412,6 +426,14 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     def run_in_background(self, run: Callable[[], None]) -> None:
         self.queue.put(run)
+
+    def store_in_background(self, store: Callable[[], None]) -> None:
+        """Run a function that stores a copy of the state which is no snapshot. Snapshots wait for it.
+
+        Call this on the applier's thread, and only if is_storing is False.
+        """
+        self._is_storing_other = True
+        self.queue.put(partial(self._store_other, store))
 
     def _ask(self, waiter: Waiter | None, *, may_copy: bool, by_growth: bool = False) -> None:
         if waiter is None:
@@ -566,6 +588,14 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         assert copy is not None, "each copy is queued once"
         self._store(*copy)
         del copy  # this frees the copied state
+        self._end_storing()
+
+    def _store_other(self, store: Callable[[], None]) -> None:
+        store()
+        self._is_storing_other = False
+        self._end_storing()
+
+    def _end_storing(self) -> None:
         with self._guard:
             self._phase = ManagerPhase.READY
             postponed: list[Callable[[int, bytes], None]] = []

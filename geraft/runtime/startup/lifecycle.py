@@ -7,8 +7,8 @@ A node starts in this order (NodeRuntime._begin):
 1. The log writer checks the name of the app, opens the store, and checks or initialises it. Before the store is created
    or initialised, the applier looks for files that contradict it [find_files].
 2. The applier ends the read lease of an earlier process, and opens the app's files [before_restore]. It restores the
-   app from its own disk, or from the newest snapshot that is readable and that the hook has not excluded. The data
-   of another app ends the start [on_foreign_snapshot, before_empty_state].
+   app from its own disk or files [resume], or from the newest snapshot that is readable and that the hook has not
+   excluded. The data of another app ends the start [on_foreign_snapshot, before_empty_state].
 3. The hub creates the core, the transport and the node loop, but starts none of them.
 4. The applier starts the extension [on_start]. If that asks for a replay, the applier applies these entries
    [before_batch, after_batch, after_replay]. An error fails the start, and the log is then unchanged.
@@ -29,9 +29,9 @@ A node ends in this order, whether it is stopped or fails:
 3. Quiescence ends, the inbox closes, and every waiting caller gets an answer.
 4. After those answers have been sent, the transport stops. Then the signal node_stopped is sent.
 5. The threads that work for the app end after their queued work: applier, snapshots, reads, log reads, signals. Calls
-   that wait for a hanging app get an error. On a regular stop, the applier may first make a snapshot [before_stop]. It
-   then closes the app's files [on_abandon, on_stop]. If it hangs, only on_abandon is called. Then the lease server
-   ends.
+   that wait for a hanging app get an error. On a regular stop, the applier may first make a snapshot or a checkpoint
+   [has_last_work, before_stop, after_last_entry]. It then closes the app's files [on_abandon, on_stop]. If it hangs,
+   only on_abandon is called. Then the lease server ends.
 6. The log writer ends last, because the other threads may still write, and closes the store.
 7. The node releases its hub.
 
@@ -58,7 +58,7 @@ from geraft.core.effects import Role
 from geraft.core.events import HeartbeatRequested, ProcessStopping, ReadLeaseGivenUp
 from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, StorageFailed
 from geraft.names import join_address, split_address
-from geraft.runtime.snapshots.last_snapshot import make_last_snapshot
+from geraft.runtime.snapshots.last_snapshot import do_last_work
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.threads.forked_greenlets import call_in_this_process
 from geraft.threads.log_queue import flush_logs
@@ -501,13 +501,13 @@ class Lifecycle:
             self.phase is Phase.STOPPING
             and self.offline is not None
             and self.offline.is_set()
-            and parts.extension.is_editable
+            and (parts.extension.is_editable or parts.extension.has_last_work())
         ):
             parts.applier.give_up_retries()
             parts.snapshot_manager.stop(left(0.3))
-            parts.applier.queue.put(partial(make_last_snapshot, parts))
+            parts.applier.queue.put(partial(do_last_work, parts))
             parts.applier.stop(left(0.8))
-            if not parts.applier.ended:
+            if not parts.applier.ended and parts.extension.is_editable:
                 log.warning(
                     "node %s may stop without a snapshot: its time ran out, or the caller of stop() can't wait, as in a"
                     " signal handler of a patched process",

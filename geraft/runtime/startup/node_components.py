@@ -231,7 +231,8 @@ class NodeComponents:
         self.inbox = inbox
         applier = self.applier
         usable = usable_snapshots(state, snapshot)
-        applied_index = max(applier.done_index, usable[-1].index if usable else 0)
+        snapshot_index = usable[-1].index if usable else 0
+        applied_index = max(applier.done_index, snapshot_index)
         now_seconds, wall_us = self.clock(), to_microseconds(self._wall_clock())
         self.raft = raft = self.raft_kind(
             id=identity.node_id,
@@ -247,7 +248,7 @@ class NodeComponents:
             log_time=self._anchor.resumed_time(max(self.store_opener.log_time, applier.time), now_seconds, wall_us),
             history=self.commit_record.history,
             applied_index=applied_index,
-            edited_index=edited_index_at_start(applied_index, applier.feed_indexes)
+            edited_index=edited_index_at_start(snapshot_index, applier.feed_indexes)
             if self.extension.is_editable
             else 0,
             check_mode=state_check_mode(self.app, is_advisory=applier.hash_checker.is_advisory),
