@@ -1,12 +1,18 @@
-"""Growth of costs with the amount of data: each operation at three sizes.
+"""Growth of costs with the size of a site: each operation at several sizes.
 
-    python benchmarks/growth.py [--only TEXT]
+    python benchmarks/growth.py [--only TEXT] [--large] [--crawl]
 
 Prints a row for each cost, with its exponent of growth between the smallest and the largest size: 0 if the cost does
 not depend on the size, 1 if it is proportional, 2 if ten times the data cost a hundred times as much. Other load on the
-machine affects the times, and the exponents less. --only: the rows whose operation contains this text.
+machine affects the elapsed times, but hardly the bytes, the calls and the CPU times.
 
-Each size is measured in new processes, with SqliteStorage and synchronous=FULL. Needs Linux, for the peak memory.
+Some operations are programs of their own, growth_of_*.py. They run last, and print ratios instead of exponents.
+
+--only: the rows whose operation contains this text.
+--large: adds a hundred times the usual size where it is missing. It needs 40 GB of disk and 10 GB of memory.
+--crawl: only crawls 2 GB of cached pages of a Django site, and fails if its processes together need over 512 MiB.
+
+Each size is measured in new processes, with the default storage. Needs Linux.
 """
 
 from __future__ import annotations
@@ -14,6 +20,8 @@ from __future__ import annotations
 import argparse
 import os
 import statistics
+import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -25,6 +33,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import crawled_site
+import growth_of_nodes
 from nodes import IDS, SPAWN, Noted, bench, lead, open_node, start
 from run_limits import parse_and_supervise
 from writes import floor
@@ -227,7 +237,13 @@ def value_through_client(size: int) -> Costs:
 class Operation(NamedTuple):
     measure: Callable[[int], Costs]
     unit: str
-    sizes: tuple[int, int, int]
+    sizes: tuple[int, ...]
+    large_size: int | None = None
+    """The size that --large adds."""
+
+
+def from_usual_size(measure: Callable[[int], Costs], unit: str, size: int) -> Operation:
+    return Operation(measure, unit, (size, 10 * size), 100 * size)
 
 
 OPERATIONS = {
@@ -239,17 +255,27 @@ OPERATIONS = {
     "groups of a process": Operation(groups_of_a_process, "groups", (10, 100, 1_000)),
     "callers of the leader": Operation(callers_of_the_leader, "callers", (8, 64, 512)),
     "one write through Client": Operation(value_through_client, "bytes", (100, 1_000, 10_000)),
+    "cached pages": from_usual_size(growth_of_nodes.cached_pages, "MB", 40),
+    "bulk update of 5 MB": from_usual_size(growth_of_nodes.bulk_update, "MB of uploads", 55),
+    "clean start": from_usual_size(growth_of_nodes.clean_start, "MB of uploads", 60),
+    "returning node": from_usual_size(growth_of_nodes.returning_node, "MB of uploads", 30),
 }
+PROGRAMS = {
+    "listdir and path() of uploads": ("growth_of_uploads.py", "--large"),
+    "idle and contending workers": ("growth_of_workers.py", "--large"),
+}
+"""The operations that are programs of their own, each with its option for a hundred times the usual size."""
+CRAWL = Operation(crawled_site.crawl, "bytes of a page", (100_000, MB))
 
 
-def send_costs(pipe: Connection, name: str, size: int) -> None:
-    pipe.send(OPERATIONS[name].measure(size))
+def send_costs(pipe: Connection, operation: Operation, size: int) -> None:
+    pipe.send(operation.measure(size))
 
 
-def measure(name: str, size: int) -> Costs:
+def measure(operation: Operation, size: int) -> Costs:
     """Measure one size in a process of its own."""
     ours, theirs = SPAWN.Pipe()
-    process = SPAWN.Process(target=send_costs, args=(theirs, name, size))
+    process = SPAWN.Process(target=send_costs, args=(theirs, operation, size))
     process.start()
     theirs.close()
     costs: Costs = ours.recv()
@@ -257,19 +283,41 @@ def measure(name: str, size: int) -> Costs:
     return costs
 
 
+def print_costs(name: str, operation: Operation, *, is_large: bool = False) -> list[Costs]:
+    """Measure and print the costs of an operation at each size, and return them."""
+    sizes = (*operation.sizes, operation.large_size) if is_large and operation.large_size else operation.sizes
+    print(f"{name + ', ' + operation.unit:56}{''.join(f'{size:12,}' for size in sizes):36}   growth", flush=True)
+    found = [measure(operation, size) for size in sizes]
+    for cost in found[0]:
+        first, *_, last = values = [each[cost] for each in found]
+        exponent = f"{log(last / first) / log(sizes[-1] / sizes[0]):.2f}" if first > 0 and last > 0 else "-"
+        print(f"  {cost:54}{''.join(f'{value:12,.2f}' for value in values):36}{exponent:>9}", flush=True)
+    return found
+
+
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--only", default="", metavar="TEXT")
-    given = parse_and_supervise(arguments, megabytes=lambda given: 2000)
-    for name, (_, unit, sizes) in OPERATIONS.items():
-        if given.only not in name:
-            continue
-        print(f"{name + ', ' + unit:50}{sizes[0]:>12,}{sizes[1]:>12,}{sizes[2]:>12,}   growth", flush=True)
-        found = [measure(name, size) for size in sizes]
-        for cost in found[0]:
-            values = [each[cost] for each in found]
-            exponent = log(values[-1] / values[0]) / log(sizes[-1] / sizes[0])
-            print(f"  {cost:48}" + "".join(f"{value:12,.2f}" for value in values) + f"{exponent:9.2f}", flush=True)
+    arguments.add_argument("--large", action="store_true")
+    arguments.add_argument("--crawl", action="store_true")
+    given = parse_and_supervise(
+        arguments,
+        seconds=lambda given: 14_400 if given.large else 1800,
+        megabytes=lambda given: 40_000 if given.large else 4000,
+    )
+    if given.crawl:
+        peak_mib = max(costs[crawled_site.PEAK] for costs in print_costs("crawl of 2 GB", CRAWL))
+        if peak_mib > crawled_site.MEMORY_LIMIT_MIB:
+            sys.exit(f"the site needed {peak_mib:.0f} MiB, which exceeds {crawled_site.MEMORY_LIMIT_MIB} MiB")
+        return
+    for name, operation in OPERATIONS.items():
+        if given.only in name:
+            print_costs(name, operation, is_large=given.large)
+    for name, (program, large_option) in PROGRAMS.items():
+        if given.only in name:
+            print(f"\n{name}", flush=True)
+            options = [large_option] if given.large else []
+            subprocess.run([sys.executable, Path(__file__).with_name(program), *options], check=True)
 
 
 if __name__ == "__main__":

@@ -19,6 +19,8 @@ from geraft.testing.cluster import wait_until
 ROOT = Path(__file__).resolve().parent.parent
 BENCHMARKS = ROOT / "benchmarks"
 HELPERS = (
+    "crawled_site.py",
+    "growth_of_nodes.py",
     "model_processes.py",
     "nodes.py",
     "page_site.py",
