@@ -165,10 +165,10 @@ class LocalWriters:
         if commit is not None and writer.holds and writer.reply is not None:
             passed = self._continued(writer.reply, commit, writer.request.database)
         self._passed = None if passed is None else (token, passed)
-        for following in self.writers.values():
-            if following.after == token and passed is not None:
+        for following in [one for one in self.writers.values() if one.reply is not None and one.after == token]:
+            if passed is not None:
                 self._grant(following, passed)
-            elif following.after == token:
+            else:
                 _answer_next(following)
 
     def _continued(self, reply: pb.LeaseRep, commit: bytes, database: str) -> pb.LeaseRep | None:

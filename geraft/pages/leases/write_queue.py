@@ -33,8 +33,8 @@ from geraft.threads.waiters import fail, finish
 
 RECONNECT_SECONDS = 0.5
 """How long a place is kept after the connection of its last request has ended, as when its node changes process."""
-UNWRITTEN_COMMITS = 4
-"""How many commits a grant has that the writer's node has applied, because that node may not have written them yet."""
+UNWRITTEN_COMMITS = 2
+"""How many of the commits that a node has applied are still sent with a grant, as it may not have written them yet."""
 
 
 @dataclass(eq=False, slots=True)
