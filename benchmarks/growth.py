@@ -261,6 +261,7 @@ OPERATIONS = {
     "returning node": from_usual_size(growth_of_nodes.returning_node, "MB of uploads", 30),
 }
 PROGRAMS = {
+    "backup with waiting tasks": ("growth_of_claims.py", "--hundredfold"),
     "listdir and path() of uploads": ("growth_of_uploads.py", "--large"),
     "idle and contending workers": ("growth_of_workers.py", "--large"),
 }
