@@ -42,19 +42,27 @@ _CHUNKS = "CREATE TABLE IF NOT EXISTS chunks (id TEXT, start INTEGER, data BLOB,
 _BEGIN_WRITING = "BEGIN IMMEDIATE", _FILES, _CHUNKS
 _EXISTS = "SELECT 1 FROM files WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0') LIMIT 1"  # 0 follows /
 _ENTRIES = """
-WITH RECURSIVE entries(entry) AS (
-    SELECT ''
+WITH RECURSIVE steps(first_file, entry) AS (
+    SELECT NULL, (SELECT substr(name, ?2) FROM files WHERE name > ?1 AND name < ?1 || x'ff' ORDER BY name LIMIT 1)
     UNION ALL
-    SELECT (
-        SELECT substr(name, ?2) FROM files WHERE name < ?1 || x'ff' AND name >= ?1 ||
-            CASE WHEN instr(entry, '/') THEN substr(entry, 1, instr(entry, '/') - 1) || '0' ELSE entry || char(1) END
-        ORDER BY name LIMIT 1
-    ) FROM entries WHERE entry NOT NULL
+    SELECT CASE instr(entry, '/') WHEN 0 THEN entry END, CASE instr(entry, '/') WHEN 0 THEN (
+        SELECT substr(name, ?2) FROM files
+        WHERE name > ?1 || entry AND name < ?1 || x'ff' AND instr(substr(name, ?2), '/') ORDER BY name LIMIT 1
+    ) ELSE (
+        SELECT substr(name, ?2) FROM files
+        WHERE name >= ?1 || substr(entry, 1, instr(entry, '/') - 1) || '0' AND name < ?1 || x'ff' ORDER BY name LIMIT 1
+    ) END FROM steps WHERE entry NOT NULL
 )
-SELECT entry FROM entries WHERE entry > ''
+SELECT group_concat(substr(entry, 1, instr(entry, '/')), ''), group_concat(CASE WHEN first_file NOT NULL THEN (
+    SELECT group_concat(substr(name, ?2), '/') FROM files
+    WHERE name >= ?1 || first_file AND name < ?1 || ifnull(entry, x'ff')
+) END, '/') FROM steps
 """
-"""The files of a directory, and the first file of each subdirectory. Each step searches the index for the first name
-after a file, or after a whole subdirectory. ?1: the prefix of the names. ?2: the position that follows it."""
+"""The subdirectories of a directory and its files, as two texts in which slashes separate the names.
+
+A step from a file passes all files up to the next subdirectory, and records the first of them. A step from a name in a
+subdirectory skips that subdirectory in the index. ?1: the prefix of the names. ?2: the position that follows it.
+"""
 _UNLINK = "UPDATE files SET name = NULL, time = 0 WHERE name = ?"
 _DISPLAYED_TYPES = re.compile(r"(image|audio|video)/.+|application/pdf|text/(plain|css|vtt)")
 Rename = abc.Callable[[str], str] | None
@@ -106,8 +114,8 @@ class Uploads:
         number, and not on the files within the subdirectories.
         """
         prefix = f"{clean_name(path)}/".removeprefix("./")
-        below = sorted(name for (name,) in self._select(_ENTRIES, prefix, len(prefix) + 1))
-        return sorted({name.split("/")[0] for name in below if "/" in name}), [one for one in below if "/" not in one]
+        ((directories, files),) = self._select(_ENTRIES, prefix, len(prefix) + 1) or [(None, None)]
+        return sorted((directories or "").split("/")[:-1]), sorted(files.split("/") if files else [])
 
     def check_size(self, size: int) -> None:
         """Raise CommandTooLarge if a file of this size exceeds the limit. The Django and Flask plugins answer that

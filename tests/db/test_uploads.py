@@ -129,6 +129,15 @@ def test_listdir_does_not_read_the_names_within_subdirectories(uploads: Uploads,
     assert 0 < steps[1] <= 1.5 * steps[0]
 
 
+def test_listdir_needs_no_search_for_each_file(uploads: Uploads, store: Any, name: str) -> None:
+    uploads.save("photos/cover", [])
+    add_names(store, name, (f"photos/{number}" for number in range(499)))
+    (connection,) = uploads._idle
+    connection.set_progress_handler(step := Mock(return_value=0), 1)
+    assert len(uploads.listdir("photos")[1]) == 500
+    assert step.call_count < 25 * 500
+
+
 def test_listdir_finds_all_names_that_sort_next_to_a_subdirectory(uploads: Uploads, store: Any, name: str) -> None:
     parts = ["a", "a\x01", "a.", "a0", "a1", "0", "\x01", "é", "\U0010ffff"]
     draw = random.Random(1)
