@@ -185,7 +185,7 @@ def test_claim_expires_in_a_living_process_although_the_renewal_without_it_fails
     assert process.held(leases) == ALL_BUT_FIRST
 
 
-def test_claim_expires_in_a_living_process_after_lease_lost(process: Process) -> None:
+def test_rule_50_claim_expires_in_a_living_process_after_lease_lost(process: Process) -> None:
     """The cluster has applied the renewals, but the holder can't know that."""
     leases = process.take_group()
     for lease in leases[1:]:
@@ -236,7 +236,7 @@ def test_groups_survive_an_undo_and_a_snapshot_beside_renewals(process: Process)
     assert process.held(leases) == [False] * 1500
 
 
-def test_late_renewal_does_not_bring_a_claim_back_into_its_group(process: Process) -> None:
+def test_rule_50_late_renewal_does_not_bring_a_claim_back_into_its_group(process: Process) -> None:
     leases = process.take_group()
     first = next(command for command in process.cluster.commands if peek_method_names(command) == {IN_GROUPS})
     process.renewer.forget(leases[0])
@@ -258,7 +258,7 @@ ENDINGS: dict[str, tuple[str, Callable[[Structures, Lease], object]]] = {
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_next_renewal_reports_a_claim_that_another_process_has_ended(process: Process, ending: str) -> None:
+def test_rule_50_next_renewal_reports_a_claim_that_another_process_has_ended(process: Process, ending: str) -> None:
     kind, end = ENDINGS[ending]
     leases = process.take_group(kind)
     end(process.cluster.object(), leases[0])
@@ -285,7 +285,7 @@ def test_process_learns_which_claims_a_restored_cluster_lacks(process: Process) 
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_process_and_cluster_agree_in_random_histories(process: Process, seed: int) -> None:
+def test_rule_50_process_and_cluster_agree_in_random_histories(process: Process, seed: int) -> None:
     """A lease on which the process relies exists. One that it has given up ends within its duration."""
     chance, cluster = Random(seed), process.cluster
     leases: list[Lease] = []
