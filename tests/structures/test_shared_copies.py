@@ -135,7 +135,7 @@ def test_restored_snapshot_is_freed_after_a_few_commands() -> None:
 
 
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
-def test_built_in_commands_leave_the_shared_values_unchanged(
+def test_rule_51_built_in_commands_leave_the_shared_values_unchanged(
     model: type[Model], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "SHARED_BYTES_MIN", 0)
@@ -172,7 +172,7 @@ def test_failed_command_of_a_subclass_is_undone_from_shared_values() -> None:
 
 @pytest.mark.parametrize("wrap", [lambda value: value, lambda value: (value,)], ids=["list", "list in a tuple"])
 @pytest.mark.parametrize("key", [0, 300, 599])
-def test_change_in_place_by_a_subclass_does_not_reach_the_copy(key: int, wrap: Callable[[Any], Any]) -> None:
+def test_rule_51_change_in_place_by_a_subclass_does_not_reach_the_copy(key: int, wrap: Callable[[Any], Any]) -> None:
     cluster = MemoryCluster(Shop)
     shop = cluster.object()
     shop.dict("d").update(dict.fromkeys(range(600), bytes(100)) | {key: wrap([0])})
@@ -200,7 +200,7 @@ def test_undo_restores_large_mutable_values_that_were_encoded_one_at_a_time(coun
     assert list(shop.list("l")) == list(values.values())
 
 
-def test_change_in_place_by_time_passed_does_not_reach_the_copy() -> None:
+def test_rule_51_change_in_place_by_time_passed_does_not_reach_the_copy() -> None:
     cluster = MemoryCluster(Timed)
     store = cluster.object()
     store.dict("d").update(dict.fromkeys(range(600), bytes(100)) | {0: [0]})
