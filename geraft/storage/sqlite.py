@@ -121,7 +121,9 @@ Such a backlog builds up while an external SQL tool reads the store, because a r
 """
 WAL_BYTES_KEPT: Final = 16 * 1024 * 1024
 """Size to which SQLite truncates a WAL that one huge entry has enlarged."""
-REWRITTEN_BYTES_MAX: Final = 16 * 1024 * 1024
+REWRITTEN_BYTES_MAX: Final = 32 * 1024 * 1024
+"""Size of the content up to which a mostly unused file is rewritten. With the default settings, a log that was just cut
+has about half of this size."""
 TOOL_SECONDS_MAX: Final = 60.0
 """How long a write waits for an external SQL tool to release its lock on the file. A node gives up earlier, after
 Config.storage_stall_seconds."""
@@ -320,7 +322,7 @@ class SqliteStorage(DiskStorage):
         try:
             free_bytes = writer.execute("PRAGMA freelist_count").fetchone()[0] * PAGE_BYTES
             used_bytes = writer.execute("PRAGMA page_count").fetchone()[0] * PAGE_BYTES - free_bytes
-            is_due = used_bytes <= REWRITTEN_BYTES_MAX and free_bytes >= max(3 * used_bytes, REWRITTEN_BYTES_MAX)
+            is_due = used_bytes <= REWRITTEN_BYTES_MAX and free_bytes >= max(3 * used_bytes, REWRITTEN_BYTES_MAX // 2)
             if is_due and self._failure is None and disk_space(self.path).has_room(used_bytes, frees_more=True):
                 writer.execute("PRAGMA temp_store = MEMORY")
                 self._execute_with_retries(writer, "VACUUM")

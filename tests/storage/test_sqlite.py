@@ -30,7 +30,7 @@ from geraft.errors import (
 from geraft.storage import Identity, SqliteStorage, sqlite_file
 from geraft.storage import sqlite as sqlite_store
 from geraft.testing.cluster import wait_until
-from geraft.testing.storage_suite import membership
+from geraft.testing.storage_suite import membership, snapshot_of
 
 pytestmark = pytest.mark.slow
 
@@ -115,6 +115,17 @@ def test_synchronous_is_one_of_three(tmp_path: Path) -> None:
         assert storage._writer is not None
         assert storage._writer.execute("PRAGMA synchronous").fetchone() == (number,)
         storage.close()
+
+
+@pytest.mark.slow
+def test_file_shrinks_after_a_long_log_is_cut_to_its_usual_size(tmp_path: Path) -> None:
+    storage = written(tmp_path / "n1.db", 2)
+    for index in range(3, 103):
+        storage.write(None, [commands(1, index, index, command_bytes=1_000_000)])
+    storage.record_snapshot(snapshot_of(1, 82))
+    assert storage.compact(82, UNLIMITED).index == 82
+    storage.close()
+    assert 20_000_000 < (tmp_path / "n1.db").stat().st_size < 25_000_000
 
 
 def test_checkpoint_moves_the_wal_into_the_file_and_restarts_it(tmp_path: Path) -> None:
