@@ -140,6 +140,10 @@ class DatabasesApp(TimedAppAdapter):
         """The size of all commands that the structures have got."""
         self._covered_bytes = 0
         """The part of that size which the last snapshot covers."""
+        self.copied_index = -1
+        """The index of the last snapshot that this process has begun."""
+        self.changed_pages_count = 0
+        """The number of pages that the applied commands have staged or committed since the start."""
         self._freeing_times: list[float] = []
         self._databases: dict[str, DatabaseState] = {}
         """The state of each database, by name.
@@ -461,6 +465,7 @@ class DatabasesApp(TimedAppAdapter):
         if not self._is_ahead(name):
             self._files.get(name).stage(deltas)
         database.staged_count += len(deltas)
+        self.changed_pages_count += len(deltas)
         database.staged_last = deltas[-1].number
         self._renew(name, token)
         return True
@@ -485,6 +490,7 @@ class DatabasesApp(TimedAppAdapter):
             database.staged_count = database.staged_last = 0
             freed_count = database.head.page_count + staged_count - head.page_count
             database.head = head
+            self.changed_pages_count += len(deltas)
             if (freed_bytes := freed_count * PAGE_BYTES) >= SHRUNK_BYTES:
                 self._has_shrunk |= 3 * freed_bytes >= self._snapshot_cost_bytes(database)
             self._files.delete_if_unused()
@@ -541,6 +547,7 @@ class DatabasesApp(TimedAppAdapter):
         return self._count_voters() >= REFERRING_VOTERS_MIN or not self._upkeep.can_leave_references()
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+        self.copied_index = snapshot_index
         return self._covering(self._copy_state(snapshot_index))
 
     def _covering(self, store_copy: Callable[[], None]) -> Callable[[], None]:

@@ -35,15 +35,15 @@ RETRY_LOOKS = 60
 class Checkpoints:
     """Makes, deletes and restores the checkpoint of one node. Use it on the applier's thread.
 
-    is_ruled_out: a function that takes the index of the newest snapshot, and returns whether the user's class forbids a
-    checkpoint.
+    has_user_class: whether the node runs a subclass of Structures. Its code may differ at the next start, and would
+    then compute another state from the snapshot and the log. So its checkpoint must equal the newest snapshot.
     """
 
     _node: NodeView
 
-    def __init__(self, app: DatabasesApp, is_ruled_out: Callable[[int], bool]) -> None:
+    def __init__(self, app: DatabasesApp, *, has_user_class: bool) -> None:
         self._app = app
-        self._is_ruled_out = is_ruled_out
+        self._has_user_class = has_user_class
         self._files = CheckpointFiles(app.databases_directory)
         self._stored: Position | None = None
         """The position of the checkpoint that this process has restored or made last."""
@@ -58,6 +58,8 @@ class Checkpoints:
             try:
                 position, reference = self._files.open(index)
                 _check_history(position, state, read_log)
+                if self._has_user_class and position.entry_index != position.snapshot[0]:
+                    raise StorageCorrupt("it has entries that the present class has not applied")
                 self._app.install_checkpoint(reference, position.entry_index)
             except Exception as error:  # the start from the snapshot reports whatever matters
                 log.info("checkpoint %d is not used, so the start reads the snapshot and the log: %s", index, error)
@@ -108,11 +110,15 @@ class Checkpoints:
     def _is_due(self, bytes_min: int) -> bool:
         """Return whether a new checkpoint saves at least this size, and no less than it writes."""
         snapshots = self._node.snapshots
-        if not snapshots.is_automatic or self._is_ruled_out(snapshots.newest_index):
+        if not snapshots.is_automatic or (self._has_user_class and not self._is_at_own_snapshot()):
             return False
         valid = self._valid()
         log_bytes = snapshots.uncovered_bytes - (valid.log_bytes if valid is not None else 0)
         return self._app.wants_checkpoint(log_bytes, bytes_min, has_one=valid is not None)
+
+    def _is_at_own_snapshot(self) -> bool:
+        """Return whether this process has made the newest snapshot, and has applied no entry since."""
+        return self._app.copied_index == self._node.snapshots.newest_index == self._node.applier.applied_index
 
     def _begin(self) -> Callable[[], None] | None:
         """Copy the state, and return the function that stores it in any thread; None if that is not possible now."""

@@ -13,6 +13,7 @@ from geraft.objects.extension import ObjectExtension
 from geraft.pages.app import DatabasesApp, may_change_databases
 from geraft.pages.checkpoints import Checkpoints
 from geraft.pages.commands import MARK
+from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.directory import is_made_by, read_record
 from geraft.pages.fallback import ReadLog
 from geraft.pages.file_care import FileCare
@@ -105,15 +106,10 @@ class DatabasesExtension(ObjectExtension):
     def resume(self, state: StoredState, read_log: ReadLog) -> ResumedState | None:
         if self._is_wrapped or not self._app.has_default_repository:
             return None
-        self._checkpoints = Checkpoints(self._app, self._rules_out_checkpoint)
+        self._checkpoints = Checkpoints(self._app, has_user_class=not self._checks.is_geraft_class)
         if resumed := self._checkpoints.resume(state, read_log):
             self._unread = read_log, resumed.last_index
         return resumed
-
-    def _rules_out_checkpoint(self, snapshot_index: int) -> bool:
-        """Return whether the state of the user's class may differ from that in this snapshot. After an edit of the
-        class, such a checkpoint would hide that the log no longer leads to it (rule 20)."""
-        return self.is_editable and (not snapshot_index or self._checks.has_run_after(snapshot_index))
 
     def on_start(self, node: NodeView) -> int:
         from geraft.pages.leases.write_leases import WriteLeaseHandler  # here, as only the process of a node needs it
@@ -211,6 +207,9 @@ class DatabasesExtension(ObjectExtension):
 
     def shared_bytes(self, index: int) -> int:
         return self._app.kept_snapshots.shared_bytes(index)
+
+    def written_bytes(self) -> int:
+        return self._app.changed_pages_count * PAGE_BYTES
 
     def measure_snapshot(self, index: int) -> tuple[int, int] | None:
         return self._app.kept_snapshots.measure(index)

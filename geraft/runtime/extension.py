@@ -310,6 +310,13 @@ class NodeExtension:
         """
         return 0
 
+    def written_bytes(self) -> int:
+        """Return the size that the entries since the start have written to these files. Any thread.
+
+        Databases need it, because a small change of a page makes each node write the whole page.
+        """
+        return 0
+
     def shared_bytes(self, index: int) -> int:
         """Return the part of a snapshot's size that it shares with these files, and so has not written.
 

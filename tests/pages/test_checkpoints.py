@@ -316,29 +316,46 @@ def test_rule_49_checkpoint_has_all_its_pages_after_a_power_failure(tmp_path: Pa
     assert started_count
 
 
-class Shop(Structures):
-    def __init__(self) -> None:
-        super().__init__()
-        self.sold = 0
+def shop(**initial: int) -> type[Structures]:
+    """Return a version of a user's class, whose objects begin with these attributes."""
 
-    @geraft.command
-    def sell(self) -> int:
-        self.sold += 1
-        return self.sold
+    class Shop(Structures, name="Structures"):
+        def __init__(self) -> None:
+            super().__init__()
+            vars(self).update(initial)
+
+        @geraft.query
+        def price_now(self) -> int:
+            return vars(self).get("price", 0)
+
+    return Shop
 
 
-def test_rule_49_checkpoint_holds_no_result_of_a_command_that_the_snapshot_lacks(tmp_path: Path) -> None:
-    site = Site(tmp_path / "n1", free_addresses(1)[0], Shop)
-    with site.running(replace(CONFIG, compaction_log_bytes=0)) as store:
-        store.sell()
-    fill(site)
-    index = site.checkpoint_index
-    with patch.object(DatabasesExtension, "before_stop", return_value=False), site.running() as store:
-        assert not site.has_read_snapshot
-        with patch.object(type(store.node.raft_node._runtime.parts.snapshot_manager), "_ask"):
-            assert store.sell() == 2
-            write(store, "third")
-            store.node.stop(PATIENCE_SECONDS)
-    assert site.checkpoint_index == index
+def test_class_of_a_user_starts_from_a_checkpoint_of_its_newest_snapshot(site: Site) -> None:
+    site.kind = shop(price=10)
     with site.running() as store:
-        assert store.sell() == 3 and names(store) == ["first", "second", "third"]
+        store.dict("other")["last"] = 1  # it follows all entries that the start appends
+        store.node.take_snapshot()
+    site.kind = shop(price=20)
+    with site.running() as store:
+        assert not site.has_read_snapshot and store.price_now() == 10 and names(store) == ["first", "second"]
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_rule_49_checkpoint_has_no_attribute_that_the_snapshot_lacks(site: Site, writes: bool) -> None:
+    with site.running() as store:
+        store.node.take_snapshot()
+    shutil.rmtree(site.directory / "databases" / "checkpoint")
+    site.kind = shop(price=10)
+    with site.running() as store:
+        if writes:
+            write(store, "third")
+    site.kind = shop(price=20)
+    with site.running() as store:
+        assert store.price_now() == 20
+
+
+def test_rule_49_new_class_applies_the_entries_after_the_snapshot(site: Site) -> None:
+    site.kind = shop()
+    with site.running() as store:
+        assert site.has_read_snapshot and names(store) == ["first", "second"]

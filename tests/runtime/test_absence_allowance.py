@@ -31,9 +31,11 @@ class Measured:
         self.applier: Any = SimpleNamespace(applied_index=50, applied_bytes=0)
         self.snapshots: Any = SimpleNamespace(newest=SimpleNamespace(size_bytes=100 * MIB))
         self.disk: Any = SimpleNamespace(space=DiskSpace(10_000 * MIB, 1000 * MIB))
+        self.written_bytes = 0
+        extension: Any = SimpleNamespace(written_bytes=lambda: self.written_bytes)
         self._events: list[Any] = []
         self.allowance = AbsenceAllowance(
-            self.applier, self.snapshots, self.disk, self._events.append, trailing_entries
+            self.applier, extension, self.snapshots, self.disk, self._events.append, trailing_entries
         )
         self.allowance.measure()
 
@@ -58,6 +60,13 @@ def test_small_entries_count_for_the_work_of_applying_them() -> None:
     node = Measured()
     node.snapshots.newest.size_bytes = 100 * ENTRY_COST_BYTES
     assert 96 <= node.apply(1000, entry_bytes=1) < 100
+
+
+def test_small_changes_count_with_the_size_of_their_pages() -> None:
+    node = Measured()
+    assert node.apply(10, entry_bytes=1000) == 10
+    node.written_bytes = 100 * MIB
+    assert node.apply(1, entry_bytes=1000) == 0
 
 
 def test_allowance_is_half_of_the_spare_disk_space_and_ends_at_the_reserve() -> None:
@@ -132,6 +141,7 @@ def fetches_snapshot(nodes: OpenedNodes, away: str, left_index: int) -> bool:
 @pytest.mark.parametrize("leader_changes", [False, True])
 def test_member_that_has_missed_little_gets_it_from_the_log(nodes: OpenedNodes, leader_changes: bool) -> None:
     away, left_index = stop_follower(nodes)
+    assert nodes[nodes.leader()].node.raft_node._runtime.parts.extension.written_bytes() >= 12 * MIB
     if leader_changes:
         (other,) = nodes.running.keys() - {nodes.leader()}
         with geraft.Client([nodes.members[other]]) as client:

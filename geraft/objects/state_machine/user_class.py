@@ -32,6 +32,7 @@ class UserClassChecks:
 
     object_name: the name under which the class is replicated.
     has_user_code: whether the user's class defines commands or time_passed.
+    is_geraft_class: whether the class is one of geraft's own, such as Structures.
     default_hash, make_adapter: as in NodeExtension. There is no default hash if the class defines state_hash.
     describe_variables: a function that returns a warning about the class attributes and global variables that commands
     have changed, or "". Any thread may call it.
@@ -65,6 +66,7 @@ class UserClassChecks:
         self.name_guard = NameGuard(live.kind)
         self.make_adapter = live.kind._geraft_make_adapter
         self.has_user_code = bool(user_code)
+        self.is_geraft_class = live.kind.__module__.startswith("geraft.")
         self.default_hash = None if has_own_hash else self._hash_state
         self.describe_variables = user_code.describe_variables
         self.expect = check.expect
@@ -79,10 +81,6 @@ class UserClassChecks:
     def state_bytes(self) -> int:
         """The size of the state when it was last encoded."""
         return self._copier.state_bytes
-
-    def has_run_after(self, index: int) -> bool:
-        """Return whether a command or time_passed of the user has run for a later entry than this one."""
-        return max(self._last.command_index, self._last.time_index) > index
 
     def way_out(self, index: int) -> str:
         """Return how an operator can omit the command of this entry; "" unless it was begun last. Any thread."""
@@ -167,7 +165,7 @@ class UserClassChecks:
         snapshot_index: the index of the node's newest snapshot. feed_indexes: the positions of the consumers of feeds.
         """
         last = self._last
-        if not self.has_run_after(snapshot_index):
+        if max(last.command_index, last.time_index) <= snapshot_index:
             return False
         if self._check.last_index:
             raise SnapshotFailed("the replay after its start is not complete")

@@ -12,6 +12,7 @@ from geraft.core.settings import TRAILING_ENTRIES
 if TYPE_CHECKING:
     from geraft.runtime.applying.applier import Applier
     from geraft.runtime.disk_reserve import DiskReserve
+    from geraft.runtime.extension import NodeExtension
     from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 
 ENTRY_COST_BYTES = 4096
@@ -22,13 +23,15 @@ MARKS_MAX = 64
 
 
 class Mark(NamedTuple):
-    """A place in the log: an entry, and the size of the entries that the node has applied up to it."""
+    """A place in the log: an entry, the size of the entries up to it, and the size that they have written."""
 
     entry_index: int
     applied_bytes: int
+    written_bytes: int
 
     def cost_until(self, later: Mark) -> int:
-        return later.applied_bytes - self.applied_bytes + ENTRY_COST_BYTES * (later.entry_index - self.entry_index)
+        size_bytes = max(later.applied_bytes - self.applied_bytes, later.written_bytes - self.written_bytes)
+        return size_bytes + ENTRY_COST_BYTES * (later.entry_index - self.entry_index)
 
 
 class AbsenceAllowance:
@@ -43,12 +46,14 @@ class AbsenceAllowance:
     def __init__(
         self,
         applier: Applier,
+        extension: NodeExtension,
         snapshots: SnapshotManager,
         disk: DiskReserve,
         update: Callable[[AbsenceAllowed], None],
         trailing_entries: int,
     ) -> None:
         self._applier = applier
+        self._extension = extension
         self._snapshots = snapshots
         self._disk = disk
         self._update = update
@@ -58,7 +63,7 @@ class AbsenceAllowance:
     def measure(self) -> None:
         """Report the allowance. On the log writer's thread, after each measurement of the disk."""
         allowed_bytes = self._allowed_bytes()
-        now = Mark(self._applier.applied_index, self._applier.applied_bytes)
+        now = Mark(self._applier.applied_index, self._applier.applied_bytes, self._extension.written_bytes())
         marks = self._marks = [mark for mark in self._marks if mark.cost_until(now) < allowed_bytes]
         if allowed_bytes and (not marks or marks[-1].cost_until(now) >= allowed_bytes / MARKS_MAX):
             marks.append(now)

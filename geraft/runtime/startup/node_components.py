@@ -176,8 +176,9 @@ class NodeComponents:
         )
         self.snapshot_manager.tune(settings.compaction_log_bytes)
         self.fetch_room = FetchRoom(app, extension, self.disk, self.snapshot_manager, storage.path)
+        trailing_entries = settings.core.trailing_entries
         self.absence_allowance = AbsenceAllowance(
-            applier, self.snapshot_manager, self.disk, events.put_without_waking, settings.core.trailing_entries
+            applier, extension, self.snapshot_manager, self.disk, events.put_without_waking, trailing_entries
         )
         self.disk.on_measured = self._note_free_space
         applier.limit_fetches(self.fetch_room)
