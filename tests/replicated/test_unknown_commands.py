@@ -37,7 +37,7 @@ class Shop(geraft.ReplicatedObject):
 @pytest.mark.slow
 @pytest.mark.parametrize("wrong", [KeyValueApp, Database])
 def test_log_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lifecycle, "make_last_snapshot", lambda parts: None)  # as after a crash
+    monkeypatch.setattr(lifecycle, "do_last_work", lambda parts: None)  # as after a crash
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         bank.deposit("ann", 5)
