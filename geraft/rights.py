@@ -37,6 +37,10 @@ class Key(NamedTuple):
     begins: bool = False
 
 
+_ALL_KEYS_ON_TRIAL = Key("", writes=True, begins=True)
+"""The key of a command that geraft's clients try, and replace with a narrower one if it is refused. A node does not log
+such a refusal."""
+
 KeysOf = Callable[[bytes, bool], Sequence[Key] | None]
 """A function (request, is_command) that returns the keys that a request to an app uses, or None if it may use any
 key.

@@ -216,3 +216,13 @@ def test_earlier_release_ignores_an_admin_act() -> None:
     before = table.encode()
     assert table.apply(2, record.SerializeToString(), lambda command, index: b"") == SessionAnswer(2)
     assert table.encode() == before
+
+
+def test_refused_renewal_in_groups_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    judge = KeyAuthorizer(to_raft_app(ObjectApp(Structures)), lambda: RULES)
+    for request, line_count in (
+        (call(Structures, "claims_renew_in_groups", [], []), 0),
+        (call(Structures, "claims_renew", [["secret", b"x", 1.0]]), 1),
+    ):
+        assert judge.refusal(RULES, Call(CallKind.APPLY, request, deadline=0.0, caller=RemoteCaller("web")))
+        assert caplog.text.count("was not allowed") == line_count

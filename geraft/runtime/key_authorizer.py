@@ -15,7 +15,7 @@ from geraft.errors import AccessDenied
 from geraft.feeds.items import FeedItem, FeedPage
 from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
-from geraft.rights import AccessRules, Key, keys_reader
+from geraft.rights import _ALL_KEYS_ON_TRIAL, AccessRules, Key, keys_reader
 from geraft.threads.native import monotonic
 
 LOG_INTERVAL_SECONDS = 60.0
@@ -51,7 +51,7 @@ class KeyAuthorizer:
             return None
         keys = None if kind is CallKind.LEASE else self._keys_of(call.message, writes)
         refusal = rules.refusal(caller.client, keys, is_command=writes)
-        if refusal is not None:
+        if refusal is not None and not (keys and all(key is _ALL_KEYS_ON_TRIAL for key in keys)):
             self._log_refusal(caller.client, "write" if writes else "read")
         return refusal
 

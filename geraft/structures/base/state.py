@@ -19,7 +19,7 @@ from geraft.objects.snapshots import ADD, apply_piece
 from geraft.objects.values import PLAIN, ClassMismatch, new_packer, unpack_stream
 from geraft.replicated.layered_dict import seeded
 from geraft.replicated.state_hash import CHANGED_MAX, IncrementalStateHash, encode_hash
-from geraft.rights import Key
+from geraft.rights import _ALL_KEYS_ON_TRIAL, Key
 from geraft.structures.base.argument_checks import check_arguments
 from geraft.structures.base.counted_commands import when_counted
 from geraft.structures.base.deletions import FILLS_LEVEL, bucket_of_cache, bucket_of_key
@@ -328,7 +328,7 @@ class StructureState(ReplicatedObject):
                 case "claims_renew" | "queues_assigned":
                     keys = [Key(claim[0], changes) for claim in given["claims"]]
                 case "claims_renew_in_groups":  # it also renews claims that it does not name
-                    keys = [Key("", changes, begins=True)]
+                    keys = [_ALL_KEYS_ON_TRIAL]
                 case _:
                     keys = [Key(given["name"], changes)]
         except (KeyError, IndexError, TypeError):
