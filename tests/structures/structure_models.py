@@ -251,7 +251,8 @@ class LimitedCacheModel(CacheModel):
     def limit_bytes(self, bytes_max: int) -> None:
         sizes = {key: len(value) + (len(key) if type(key) is str else 0) for key, value in self.items.items()}
         for key in [key for key, size in sizes.items() if size > 4096][:-1]:
-            if sum(sizes[one] for one in self.items) > bytes_max:
+            left = [sizes[one] for one in self.items]
+            if sum(left) > bytes_max and sum(size for size in left if size > 4096) > bytes_max // 4:
                 self.dict_pop("x", key)
 
 

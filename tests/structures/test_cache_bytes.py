@@ -42,6 +42,14 @@ def test_items_of_up_to_4_kib_count_but_stay(store: Structures) -> None:
     assert keys_of(pages) == "123456789b"
 
 
+def test_small_items_leave_the_large_ones_a_quarter_of_the_limit(store: Structures) -> None:
+    pages: Cache[bytes] = store.cache("pages", bytes_max=120_000)
+    pages.set_many({f"{number:02}": bytes(4000) for number in range(40)})
+    for key in "abcde":
+        pages.set(key, PAGE)
+    assert keys_of(pages).lstrip("0123456789") == "cde"
+
+
 def test_newest_item_stays_although_it_exceeds_the_limit(store: Structures) -> None:
     pages: Cache[bytes] = store.cache("pages", bytes_max=5000)
     for key in "ab":
@@ -100,6 +108,17 @@ class Growing(Structures):
         value = pages.get(key)
         pages.set("1", 1)
         value.append(PAGE)
+
+    @command
+    def cache_pages(self) -> None:
+        self.cache("pages", bytes_max=20_000).set_many(dict.fromkeys("abcd", PAGE))
+
+
+@pytest.mark.parametrize(("level", "kept"), [(6, "abcd"), (7, "cd")])
+def test_limit_within_a_command_follows_the_level_of_its_entry(level: int, kept: str) -> None:
+    store = MemoryCluster(Growing, feature_level=level).object()
+    store.cache_pages()
+    assert keys_of(store.cache("pages")) == kept
 
 
 @pytest.mark.parametrize("is_restored", [False, True])

@@ -15,11 +15,12 @@ ASK_AGAIN_SECONDS = 5.0
 def has_level(store: ReplicatedObject, level: int) -> bool:
     """Return whether the cluster is known to have this feature level. Raises the errors of a read.
 
-    Until it has, this function asks a node every ASK_AGAIN_SECONDS. A plain object has every level.
+    Until it has, this function asks a node every ASK_AGAIN_SECONDS. Within a command, the level is that
+    of the entry. An object without a node has every level.
     """
     link = store._geraft_link_or_none()
     if link is None:
-        return True
+        return not store.context._on_node or store.context.feature_level >= level
     known_level: int
     known_level, ask_at = link.kept.get("cluster level", (0, -math.inf))
     if known_level < level and monotonic() >= ask_at:

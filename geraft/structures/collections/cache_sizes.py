@@ -18,6 +18,8 @@ BYTE_LIMIT_LEVEL = 7
 """The feature level from which a write may limit the bytes of a cache."""
 SMALL_ITEM_BYTES = 4096
 """Maximum size of an item that the limit in bytes never drops, because it may be a session or a counter."""
+LARGE_SHARE_DIVISOR = 4
+"""Large items may always take the limit divided by this number. Otherwise many small items would leave no room."""
 UNMEASURED_MAX = 32
 """Maximum number of changed items that may_exceed() measures."""
 
@@ -42,11 +44,12 @@ class ItemSizes:
     """The sizes of the items of one cache. The attributes are current after measure().
 
     total_bytes: the size of all items.
-    large: the keys of the items above SMALL_ITEM_BYTES, in the order of the cache.
+    large_bytes: the size of the items above SMALL_ITEM_BYTES.
+    large: the keys of these items, in the order of the cache.
     """
 
     def __init__(self, items: Mapping[Any, Any]) -> None:
-        self.total_bytes = 0
+        self.total_bytes = self.large_bytes = 0
         self.large: dict[Any, None] = {}
         self._sizes: dict[Any, int] = {}
         self._changed: dict[Any, None] = {}
@@ -62,9 +65,14 @@ class ItemSizes:
 
     def forget(self, key: Any) -> None:
         """Note that an item has left its place."""
-        self.total_bytes -= self._sizes.pop(key, 0)
+        self._count(self._sizes.pop(key, 0), -1)
         self.large.pop(key, None)
         self._changed.pop(key, None)
+
+    def _count(self, size_bytes: int, sign: int) -> None:
+        self.total_bytes += sign * size_bytes
+        if size_bytes > SMALL_ITEM_BYTES:
+            self.large_bytes += sign * size_bytes
 
     def measure(self, items: Mapping[Any, Any]) -> None:
         """Measure the items that have changed."""
@@ -74,7 +82,8 @@ class ItemSizes:
                 self._sizes, self.large = seeded(self._sizes, key), seeded(self.large, key)
             size, size_before = item_bytes(key, items[key]), self._sizes.get(key)
             self._sizes[key] = size
-            self.total_bytes += size - (size_before or 0)
+            self._count(size_before or 0, -1)
+            self._count(size, 1)
             if size <= SMALL_ITEM_BYTES:
                 self.large.pop(key, None)
             elif key not in self.large:
@@ -84,14 +93,15 @@ class ItemSizes:
         if not is_ordered:  # an item has become large in its place
             self.large = type(self.large)((key, None) for key in items if key in self.large)
 
-    def oldest_large(self, excess_bytes: int) -> list[Any]:
-        """Return the keys of the oldest large items that together have excess_bytes, but never the newest one."""
+    def oldest_large(self, bytes_max: int) -> list[Any]:
+        """Return the keys of the oldest large items that exceed this limit, but never the newest one."""
+        excess_bytes = min(self.total_bytes - bytes_max, self.large_bytes - bytes_max // LARGE_SHARE_DIVISOR)
         keys = []
         for key in islice(self.large, max(len(self.large) - 1, 0)):
-            keys.append(key)
-            excess_bytes -= self._sizes[key]
             if excess_bytes <= 0:
                 break
+            keys.append(key)
+            excess_bytes -= self._sizes[key]
         return keys
 
     def may_exceed(self, items: Mapping[Any, Any], added: Iterable[tuple[Any, Any]], bytes_max: float) -> bool:

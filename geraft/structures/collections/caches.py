@@ -85,7 +85,7 @@ class CacheState(DictState):
         return value
 
     def limit_bytes(self, bytes_max: int) -> None:
-        """Drop the oldest large items until the cache has at most bytes_max bytes.
+        """Drop the oldest large items until the cache has at most bytes_max bytes, or they have a quarter of that.
 
         The newest large item stays, because its writer may keep it as its own last write (docs/hazards.md).
         """
@@ -94,7 +94,7 @@ class CacheState(DictState):
         sizes = self._sizes
         sizes.measure(self.items)
         if sizes.total_bytes > bytes_max:
-            for key in sizes.oldest_large(sizes.total_bytes - bytes_max):
+            for key in sizes.oldest_large(bytes_max):
                 self.remove(key)
 
     def may_exceed(self, added: Iterable[tuple[Any, Any]], bytes_max: float) -> bool:
@@ -368,8 +368,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     third of them with cull_frequency=3, half with 2, and all with 0.
 
     `bytes_max` limits the total size of the keys and serialised values; 0 means no limit. A write that exceeds it drops
-    the oldest items of more than 4 KiB, except for the newest of these. Only `maxsize` drops smaller items. The limit
-    in bytes has no effect below feature level 7.
+    the oldest items of more than 4 KiB, except for the newest of these. Together they may always take a quarter of
+    the limit. Only `maxsize` drops smaller items. The limit in bytes has no effect below feature level 7.
 
     A write applies the limits of the Cache object on which you call it, so pass the same limits in all processes.
     Reading an item does not extend its life.

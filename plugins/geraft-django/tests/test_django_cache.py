@@ -59,6 +59,22 @@ def test_limit_in_bytes_drops_the_oldest_pages(cluster: Any, options: dict[str, 
     assert pages.keys("*") == [*(f"{number:02}" for number in range(66 - kept_count, 66)), "session"]
 
 
+@pytest.mark.parametrize(
+    ("backend", "location", "is_limited"),
+    [
+        ("geraft_django.cache.GeraftCache", "shared", False),
+        ("geraft_django.cache.GeraftCache", "another", True),
+        ("django.core.cache.backends.locmem.LocMemCache", "shared", True),
+    ],
+)
+def test_default_limit_in_bytes_spares_the_items_of_an_alias_without_a_limit(
+    cluster: Any, backend: str, location: str, is_limited: bool
+) -> None:
+    other = {"BACKEND": backend, "LOCATION": location, "KEY_PREFIX": "kept", "OPTIONS": {"MAX_ENTRIES": 0}}
+    with override_settings(CACHES={**settings.CACHES, "other": other}):
+        assert bool(GeraftCache("shared", {})._cache.bytes_max) == is_limited
+
+
 def test_sessions_have_no_limit_in_bytes(cluster: Any) -> None:
     assert SessionCache()._cache.bytes_max == 0
 
