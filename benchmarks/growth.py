@@ -26,7 +26,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from math import log
 from multiprocessing.connection import Connection
@@ -184,6 +184,9 @@ def large_command(size: int) -> Costs:
             found.append(pipe.recv())
         for pipe in pipes:
             pipe.send("stop")
+        for pipe in pipes:  # a node writes to the folder until its process ends
+            with suppress(EOFError, ConnectionResetError):
+                pipe.recv()
     return {
         "beside other writes, ms": 1000 * found[0][0],
         "peak memory of a node, MB": max(peak_bytes for _, peak_bytes in found) / MB,
