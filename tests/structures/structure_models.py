@@ -225,6 +225,7 @@ class LimitedCacheModel(CacheModel):
     """
 
     feature_level = 7
+    limited_keys: frozenset[Any] = frozenset()
 
     @staticmethod
     def draw(rng: random.Random) -> Drawn:
@@ -239,21 +240,28 @@ class LimitedCacheModel(CacheModel):
             ]
         )
 
-    def cache_set_limited(self, name: str, *arguments: Any) -> None:
-        self.cache_set(name, *arguments[:-1])
-        self.limit_bytes(arguments[-1])
+    def cache_set(self, name: str, items: dict[Any, Any], *arguments: Any) -> None:
+        super().cache_set(name, items, *arguments)
+        self.limited_keys -= set(items)
 
-    def cache_add_limited(self, name: str, *arguments: Any) -> bool:
-        is_added = self.cache_add(name, *arguments[:-1])
-        self.limit_bytes(arguments[-1])
+    def cache_set_limited(self, name: str, items: dict[Any, Any], *arguments: Any) -> None:
+        self.cache_set(name, items, *arguments[:-1])
+        self.limit_bytes(set(items), arguments[-1])
+
+    def cache_add_limited(self, name: str, key: Any, *arguments: Any) -> bool:
+        is_added = self.cache_add(name, key, *arguments[:-1])
+        self.limit_bytes({key} if is_added else set(), arguments[-1])
         return is_added
 
-    def limit_bytes(self, bytes_max: int) -> None:
-        sizes = {key: len(value) + (len(key) if type(key) is str else 0) for key, value in self.items.items()}
+    def limit_bytes(self, written_keys: set[Any], bytes_max: int) -> None:
+        self.limited_keys |= written_keys
+        counted = [key for key in self.items if key in self.limited_keys]
+        sizes = {key: len(self.items[key]) + (len(key) if type(key) is str else 0) for key in counted}
         for key in [key for key, size in sizes.items() if size > 4096][:-1]:
-            left = [sizes[one] for one in self.items]
+            left = sizes.values()
             if sum(left) > bytes_max and sum(size for size in left if size > 4096) > bytes_max // 4:
                 self.dict_pop("x", key)
+                del sizes[key]
 
 
 class SetModel(Model):

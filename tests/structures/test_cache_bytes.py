@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import make_dataclass
 from typing import Any
 
@@ -67,11 +68,53 @@ def test_deleted_and_expired_items_leave_room(cluster: Any, store: Structures) -
     assert keys_of(pages) == "ade"
 
 
-def test_items_that_were_written_without_a_limit_count(store: Structures) -> None:
-    store.cache("pages").set_many({key: [key * 9000] for key in "abcde"})
-    assert keys_of(store.cache("pages")) == "abcde"
-    store.cache("pages", bytes_max=20_000).set("1", 1)
-    assert keys_of(store.cache("pages")) == "1de"
+def restore(cluster: MemoryCluster[Any]) -> None:
+    cluster.app.restore(cluster.app.snapshot())
+    cluster.app.feature_level_raised(7)
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_items_that_were_written_without_a_limit_neither_count_nor_are_dropped(is_restored: bool) -> None:
+    cluster = MemoryCluster(Structures)
+    unlimited, pages = cluster.object().cache("pages"), cluster.object().cache("pages", bytes_max=30_000)
+    unlimited.set_many(dict.fromkeys("ABC", PAGE))
+    pages.set_many(dict.fromkeys("Dab", PAGE))
+    unlimited.set("D", PAGE)
+    assert not pages.add("A", PAGE)
+    if is_restored:
+        restore(cluster)
+    for key in "cd":
+        pages.set(key, PAGE)
+    assert keys_of(pages) == "ABCDbcd"
+
+
+def test_fill_that_comes_too_late_leaves_the_item_without_a_limit(store: Structures) -> None:
+    store.cache("pages").set("A", PAGE)
+    store.cache_fill_limited("pages", [(key, PAGE, 0, 0) for key in "Aabc"], 0, 3, 20_000)
+    assert keys_of(store.cache("pages")) == "Abc"
+
+
+def test_sizes_of_many_items_are_restored_as_they_were_when_the_snapshot_began() -> None:
+    cluster, other = MemoryCluster(Structures), MemoryCluster(Structures)
+    writes = [dict.fromkeys(range(start, start + 1500), bytes(5000)) for start in (0, 1000)]
+    cluster.object().cache_set_limited("pages", writes[0], 0, 0, 3, 10_000_000)
+    complete = cluster.app.begin_snapshot()
+    cluster.object().cache_set_limited("pages", writes[1], 0, 0, 3, 10_000_000)
+    other.app.restore(b"".join(complete()))
+    other.app.feature_level_raised(7)
+    other.object().cache_set_limited("pages", writes[1], 0, 0, 3, 10_000_000)
+    for one in (cluster, other):
+        assert list(one.object().cache("pages").get_many(range(2500))) == list(range(500, 2500))
+
+
+def test_key_that_differs_from_its_copy_is_not_counted() -> None:
+    """After a restore, its recorded size would belong to no item."""
+    cluster = MemoryCluster(Structures)
+    pages: Cache[bytes] = cluster.object().cache("pages", bytes_max=20_000)
+    pages.set(math.nan, PAGE)
+    restore(cluster)
+    pages.set_many(dict.fromkeys("abc", PAGE))
+    assert (keys_of(pages), len(pages)) == ("bc", 3)
 
 
 @pytest.mark.parametrize(("level", "kept"), [(6, "abcd"), (7, "cd")])
@@ -97,17 +140,14 @@ def test_running_process_applies_the_limit_once_the_level_has_risen(monkeypatch:
     pages.set_many(dict.fromkeys("abc", PAGE))
     cluster.app.feature_level_raised(7)
     pages.set("d", PAGE)
-    assert keys_of(pages) == "cd"
+    pages.set_many(dict.fromkeys("ef", PAGE))
+    assert keys_of(pages) == "abcef"
 
 
 class Growing(Structures):
     @command
     def grow(self, key: str) -> None:
-        """Change a value in place, after a write that has measured it."""
-        pages: Cache[Any] = self.cache("pages", bytes_max=25_000)
-        value = pages.get(key)
-        pages.set("1", 1)
-        value.append(PAGE)
+        self.cache("pages").get(key).append(PAGE)
 
     @command
     def cache_pages(self) -> None:
@@ -122,17 +162,16 @@ def test_limit_within_a_command_follows_the_level_of_its_entry(level: int, kept:
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_value_that_a_subclass_has_enlarged_counts_in_its_place(is_restored: bool) -> None:
+def test_value_that_a_subclass_has_enlarged_counts_as_it_was_written(is_restored: bool) -> None:
     cluster = MemoryCluster(Growing)
     store = cluster.object()
     pages: Cache[Any] = store.cache("pages", bytes_max=25_000)
     pages.set_many({"a": [], "b": PAGE, "c": PAGE})
     store.grow("a")
     if is_restored:
-        cluster.app.restore(cluster.app.snapshot())
-        cluster.app.feature_level_raised(7)
-    pages.set("2", 2)
-    assert keys_of(pages) == "12bc"
+        restore(cluster)
+    pages.set("d", PAGE)
+    assert keys_of(pages) == "acd"
 
 
 def test_added_field_of_a_dataclass_does_not_change_the_size() -> None:

@@ -233,13 +233,9 @@ OVERFLOWS = {
     "set": [encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 12_000)],
     "add": [encode("cache_add_limited", CACHE, "c", LARGE, 0, 0, 3, 12_000)],
     "fill": [encode("cache_fill_limited", CACHE, [("c", LARGE, 0, 0)], 0, 3, 12_000)],
-    "set without a limit": [
-        encode("cache_set", CACHE, {"c": LARGE}),
+    "set with a higher limit": [
+        encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 100_000),
         encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 12_000),
-    ],
-    "sum": [
-        encode("cache_increase", CACHE, "n", 2**62),
-        encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 10_008),
     ],
 }
 

@@ -104,7 +104,6 @@ class Loans:
         """Yield each shared value in a dict, cache or list, as the structure's items and a key or position."""
         for name, key in self._keys:
             if (held := self._held(name, "dict", "cache")) and needs_copy(held.items.get(key)):
-                held.value_changed(key)
                 yield held.items, key
         for name, positions in self._positions.items():
             items = self._items_of(name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
+from itertools import starmap
 from typing import Any, Generic, TypeVar
 
 from geraft.common.time_limits import time_limits
@@ -18,10 +19,11 @@ from geraft.structures.base.handle import StructureHandle, call_store, checked_k
 from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.structures.collections.cache_answer import CHANGED_CHARACTERS_MAX, CacheAnswer
-from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL, ItemSizes
+from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL, SizeTotals, item_bytes
 from geraft.structures.collections.dict_state import (
     DictState,
     add_numbers,
+    equals_its_copy,
     recorded_changes,
     seconds_left,
     set_time_to_live,
@@ -49,8 +51,17 @@ class CacheState(DictState):
     """The state of one cache. Its items are ordered by the time of their last write."""
 
     kind = "cache"
-    _sizes: ItemSizes | None = None
-    """The sizes of the items; None until this node has applied a write with a limit in bytes."""
+    chosen_keys = DictState.chosen_keys | {"sizes"}
+    unhashed = DictState.unhashed | {"sizes"}
+    sizes: dict[Any, int] | None = None
+    """The size that each item had when it was written with a limit in bytes, the oldest item first.
+
+    The first such write creates the attribute, so snapshots below BYTE_LIMIT_LEVEL do not have it.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._totals = SizeTotals()
 
     @property
     def ages_by_date(self) -> bool:
@@ -61,40 +72,47 @@ class CacheState(DictState):
         super().item_changes(key)
         if self._changes is not None:
             self._changes.note(key)
-        if self._sizes is not None:
-            self._sizes.note_change(key)
-
-    def value_changed(self, key: Any) -> None:
-        if self._sizes is not None:
-            self._sizes.note_change(key)
 
     def record_change(self, key: Any) -> None:
         """Do nothing, as a cache has no watches, and item_changes has recorded the key."""
 
+    def restored(self) -> None:
+        super().restored()
+        self._totals = SizeTotals()
+        for key, size_bytes in (self.sizes or {}).items():
+            self._totals.add(key, size_bytes)
+
     def put(self, key: Any, value: Any) -> None:
-        if self._sizes is not None and key in self.items:
-            self._sizes.forget(key)
         self.item_changes(key)
         self.items.pop(key, None)
+        self._forget_size(key)
         super().put(key, value)
 
     def remove(self, key: Any) -> Any:
         value = super().remove(key)
-        if self._sizes is not None:
-            self._sizes.forget(key)
+        self._forget_size(key)
         return value
 
-    def limit_bytes(self, bytes_max: int) -> None:
-        """Drop the oldest large items until the cache has at most bytes_max bytes, or they have a quarter of that.
+    def _forget_size(self, key: Any) -> None:
+        if self.sizes is not None and key in self.sizes:
+            self._totals.remove(key, self.sizes.pop(key))
+
+    def limit_bytes(self, written_keys: Iterable[Any], bytes_max: int) -> None:
+        """Count the items of these keys from now on. Then drop the oldest large items until the counted items have at
+        most bytes_max bytes, or the large ones have a quarter of that.
 
         The newest large item stays, because its writer may keep it as its own last write (docs/hazards.md).
         """
-        if self._sizes is None:
-            self._sizes = ItemSizes(self.items)
-        sizes = self._sizes
-        sizes.measure(self.items)
-        if sizes.total_bytes > bytes_max:
-            for key in sizes.oldest_large(bytes_max):
+        if self.sizes is None:
+            self.sizes = {}
+        for key in written_keys:
+            if key in self.items and key not in self.sizes and equals_its_copy(key):
+                if type(key) is not str:
+                    self.seed("sizes", key)
+                size_bytes = self.sizes[key] = item_bytes(key, self.items[key])
+                self._totals.add(key, size_bytes)
+        if self._totals.total_bytes > bytes_max:
+            for key in self._totals.oldest_large(bytes_max):
                 self.remove(key)
 
     def may_exceed(self, added: Iterable[tuple[Any, Any]], bytes_max: float) -> bool:
@@ -102,7 +120,7 @@ class CacheState(DictState):
 
         This method changes nothing, so a query may call it.
         """
-        return self._sizes is None or self._sizes.may_exceed(self.items, added, bytes_max)
+        return bool(self._totals.large) and self._totals.total_bytes + sum(starmap(item_bytes, added)) > bytes_max
 
     def make_room(self, maxsize: int, cull_frequency: int) -> None:
         """Drop the oldest items if the cache has maxsize items.
@@ -166,10 +184,10 @@ class CacheCommands(StructureState):
     def cache_set_limited(
         self, name: str, items: dict[Any, Any], seconds: float, maxsize: int, cull_frequency: int, bytes_max: int
     ) -> None:
-        """Like cache_set, but then drop the oldest large items while the cache has more than bytes_max bytes."""
+        """Like cache_set, but then keep the items that were written with a limit within bytes_max bytes."""
         _check_bytes_max(bytes_max)
         type(self).cache_set.run(self, name, items, seconds, maxsize, cull_frequency)
-        self._geraft_limit_bytes(name, bytes_max)
+        self._geraft_limit_bytes(name, items, bytes_max)
 
     @command
     def cache_add_limited(
@@ -178,7 +196,7 @@ class CacheCommands(StructureState):
         """Like cache_add, with the limit of cache_set_limited."""
         _check_bytes_max(bytes_max)
         is_added = type(self).cache_add.run(self, name, key, value, seconds, maxsize, cull_frequency)
-        self._geraft_limit_bytes(name, bytes_max)
+        self._geraft_limit_bytes(name, [key] if is_added else [], bytes_max)
         return is_added
 
     @command
@@ -187,13 +205,15 @@ class CacheCommands(StructureState):
     ) -> None:
         """Like cache_fill, with the limit of cache_set_limited."""
         _check_bytes_max(bytes_max)
+        present = self._find(CacheState, name) or ()
+        missing_keys = [key for key, _, _, _ in fills if key not in present]
         type(self).cache_fill.run(self, name, fills, maxsize, cull_frequency)
-        self._geraft_limit_bytes(name, bytes_max)
+        self._geraft_limit_bytes(name, missing_keys, bytes_max)
 
-    def _geraft_limit_bytes(self, name: str, bytes_max: int) -> None:
-        """Apply a limit in bytes; 0 means no limit."""
+    def _geraft_limit_bytes(self, name: str, written_keys: Iterable[Any], bytes_max: int) -> None:
+        """Apply a limit in bytes after a write; 0 means no limit."""
         if bytes_max and (held := self._find(CacheState, name)) is not None:
-            held.limit_bytes(bytes_max)
+            held.limit_bytes(written_keys, bytes_max)
 
     def _put(
         self, held: CacheState, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int
@@ -369,7 +389,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
 
     `bytes_max` limits the total size of the keys and serialised values; 0 means no limit. A write that exceeds it drops
     the oldest items of more than 4 KiB, except for the newest of these. Together they may always take a quarter of
-    the limit. Only `maxsize` drops smaller items. The limit in bytes has no effect below feature level 7.
+    the limit. Only `maxsize` drops smaller items. The limit in bytes counts and drops only the items that were written
+    with such a limit, from feature level 7 on. An item counts with the size that it had when it was written.
 
     A write applies the limits of the Cache object on which you call it, so pass the same limits in all processes.
     Reading an item does not extend its life.

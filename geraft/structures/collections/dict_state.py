@@ -45,6 +45,11 @@ WHOLE_DICT = b"\xc1"
 """The key in `deadlines` for the deadline of the whole dict. MessagePack begins no value with this byte."""
 
 
+def equals_its_copy(key: Any) -> bool:
+    """Return whether a key may stand in two dicts of a structure. A snapshot would restore a NaN as two keys."""
+    return type(key) in IMMUTABLE or bool(unpack(pack(key)) == key)
+
+
 @register_structure
 class DictState(Collection):
     kind = "dict"
@@ -116,9 +121,6 @@ class DictState(Collection):
         for key in list(self.items):
             self.remove(key)
 
-    def value_changed(self, key: Any) -> None:
-        """Note that a command of a subclass may have changed the value of an existing key in place."""
-
     def record_change(self, key: Any) -> None:
         """Record a changed key for watches, and wake the watches.
 
@@ -150,8 +152,7 @@ class DictState(Collection):
         """Set the time to live of a key, in seconds from now; 0: no limit."""
         if seconds:
             what = pack(key)
-            # A snapshot would restore a NaN in `items` and in `expiring` as two different keys.
-            if type(key) in IMMUTABLE or unpack(what) == key:
+            if equals_its_copy(key):
                 self.seed("expiring", key)
                 what = self.expiring.setdefault(key, what)
             state._set_deadline(name, what, seconds)

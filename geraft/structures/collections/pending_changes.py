@@ -78,9 +78,8 @@ class KeyWrites:
             return True
         if self.bytes_max == math.inf or not isinstance(held, CacheState):
             return False
-        has_sums = any("amount" in given for given in self.calls)  # the size of a sum is not known
         try:
-            return held.may_exceed(self._stored_items(), 0 if has_sums else self.bytes_max)
+            return held.may_exceed(self._stored_items(), self.bytes_max)
         except (LookupError, TypeError, AttributeError):  # the arguments have not been checked yet
             return True
 

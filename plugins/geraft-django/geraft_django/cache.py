@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -79,17 +78,6 @@ class _Items(NamedTuple):
 _MISSING = object()
 
 
-def _has_own_limit(location: str) -> bool:
-    """Return whether the site sets a limit for a cache with this LOCATION. All these caches share their items."""
-    for one in settings.CACHES.values():
-        names = {*one, *(one.get("OPTIONS") or {})}
-        if one.get("LOCATION", "") == location and names & {"max_entries", "MAX_ENTRIES", "MAX_BYTES"}:
-            with suppress(ImportError, KeyError, TypeError):  # Django reports a wrong backend when it is used
-                if issubclass(import_string(one["BACKEND"]), GeraftCache):
-                    return True
-    return False
-
-
 class GeraftCache(BaseCache):  # type: ignore[misc]
     """A Django cache that is stored on every node of the cluster in the setting GERAFT.
 
@@ -102,7 +90,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     - MAX_ENTRIES: the maximum number of items; 10,000 by default, 0 for no limit.
     - MAX_BYTES: the size above which the oldest items of more than 4 KiB are dropped; 0 for no limit. The default is
-      64 MiB, or 0 if you set a limit for any cache with the same LOCATION.
+      64 MiB, or 0 if you set MAX_ENTRIES.
     - CULL_FREQUENCY: the same as in Django's caches.
     - TIMEOUT_SECONDS: the time limit of a call to the cluster.
     - `CONSISTENCY`: "linearizable", "lease" or "stale"; by default that of the site.
@@ -124,7 +112,6 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         has_default_limit = "MAX_ENTRIES" not in options and "max_entries" not in params
         if has_default_limit:
             self._max_entries = MAX_ENTRIES
-        self._has_default_bytes = has_default_limit and "MAX_BYTES" not in options
         self._max_bytes = options.get("MAX_BYTES", MAX_BYTES if has_default_limit else 0)
         if type(self._max_bytes) is not int or not 0 <= self._max_bytes < 2**63:
             raise ImproperlyConfigured(f"MAX_BYTES must be a positive int, or 0 for no limit, not {self._max_bytes!r}")
@@ -149,7 +136,6 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             self._consistency,
             self._max_entries,
             self._max_bytes,
-            self._has_default_bytes,
             self._cull_frequency,
             self._batches_fills,
         )
@@ -164,7 +150,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
                 self._own_name(site),
                 max(self._max_entries, 0),
                 cull_frequency=self._cull_frequency,
-                bytes_max=0 if self._has_default_bytes and _has_own_limit(self._location) else self._max_bytes,
+                bytes_max=self._max_bytes,
                 limit_setting="MAX_ENTRIES",
                 on_too_large=self._too_large,
             )

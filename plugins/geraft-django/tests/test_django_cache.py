@@ -59,20 +59,12 @@ def test_limit_in_bytes_drops_the_oldest_pages(cluster: Any, options: dict[str, 
     assert pages.keys("*") == [*(f"{number:02}" for number in range(66 - kept_count, 66)), "session"]
 
 
-@pytest.mark.parametrize(
-    ("backend", "location", "is_limited"),
-    [
-        ("geraft_django.cache.GeraftCache", "shared", False),
-        ("geraft_django.cache.GeraftCache", "another", True),
-        ("django.core.cache.backends.locmem.LocMemCache", "shared", True),
-    ],
-)
-def test_default_limit_in_bytes_spares_the_items_of_an_alias_without_a_limit(
-    cluster: Any, backend: str, location: str, is_limited: bool
-) -> None:
-    other = {"BACKEND": backend, "LOCATION": location, "KEY_PREFIX": "kept", "OPTIONS": {"MAX_ENTRIES": 0}}
-    with override_settings(CACHES={**settings.CACHES, "other": other}):
-        assert bool(GeraftCache("shared", {})._cache.bytes_max) == is_limited
+def test_default_limit_in_bytes_spares_the_items_of_an_alias_without_a_limit(cluster: Any) -> None:
+    carts, pages = GeraftCache("shared", {"OPTIONS": {"MAX_ENTRIES": 0}}), GeraftCache("shared", {})
+    carts.set("cart", bytes(6000))
+    for number in range(66):
+        pages.set(str(number), bytes(1 << 20))
+    assert (carts.get("cart"), pages.get("0")) == (bytes(6000), None)
 
 
 def test_sessions_have_no_limit_in_bytes(cluster: Any) -> None:

@@ -121,3 +121,15 @@ def test_limit_in_bytes_drops_the_oldest_pages(settings: dict[str, Any], kept_co
         cache.set(str(number), page)
     assert [number for number in range(66) if cache.has(str(number))] == list(range(66 - kept_count, 66))
     assert cache.get("session") == "logged in"
+
+
+def test_default_limit_in_bytes_spares_the_items_of_a_cache_without_a_name() -> None:
+    app = new_site()
+    app.extensions["geraft"] = PerProcess(MemoryCluster(Structures).object)
+    pages = Cache(app).cache
+    with app.app_context():
+        carts = GeraftCache()
+        carts.set("cart", bytes(6000))
+        for number in range(66):
+            pages.set(str(number), bytes(1 << 20))
+        assert (carts.get("cart"), pages.has("cart"), pages.has("0")) == (bytes(6000), True, False)
