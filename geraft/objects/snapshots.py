@@ -57,7 +57,7 @@ class SharedPart(Protocol):
     batches: Sequence[Sequence[Any]]
     """The keys and values, in groups of some hundred."""
     size_bytes: int
-    """The size of the text and bytes among them."""
+    """The estimated size of the text and bytes among them."""
 
     def records(self) -> Iterator[list[Any]]:
         """Yield records that restore the part with these very values."""

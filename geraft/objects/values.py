@@ -171,6 +171,7 @@ SETS = frozenset(_CONTAINERS[kind][0] for kind in (set, frozenset))
 """The MessagePack extension codes of the containers whose items become hash keys. In an OrderedDict, the key is the
 first item of each pair."""
 ORDERED_DICT = _CONTAINERS[OrderedDict][0]
+TUPLE = _CONTAINERS[tuple][0]
 
 flat_by_code = {code: back for code, _, back in _FLAT.values()}
 _container_by_code = {code: back for code, _, back in _CONTAINERS.values()}
@@ -324,6 +325,8 @@ class _Level:
     def _extend(self, value: Any) -> Any:
         """Encode a type that msgpack lacks as an extension."""
         kind = type(value)
+        if kind is tuple and self._inner is not None:  # the most frequent kind skips the checks of ExtType()
+            return tuple.__new__(msgpack.ExtType, (TUPLE, self._inner.pack(list(value))))
         flat = _FLAT.get(kind)
         if flat is not None:
             return msgpack.ExtType(flat[0], flat[1](value))

@@ -7,12 +7,13 @@ import errno
 import os
 import re
 import struct
-import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
+
+from zlib_ng.zlib_ng import crc32
 
 from geraft.common.urls import raise_from, scrubbed, shows_secrets, with_safe_repr, without_secrets
 from geraft.errors import ConfigError, GeraftError, StorageCorrupt, StorageFailed
@@ -335,7 +336,7 @@ def _framed(chunks: Iterable[bytes]) -> Iterator[bytes]:
     for chunk in chunks:
         yield chunk
         length += len(chunk)
-        checksum = zlib.crc32(chunk, checksum)
+        checksum = crc32(chunk, checksum)
     yield TRAILER.pack(length, checksum)
 
 
@@ -374,7 +375,7 @@ def _checked_chunks(read: Callable[..., bytes], path: Path | str, size_bytes: in
     left, checksum = length, 0
     while left > 0 and (chunk := read(min(CHUNK_BYTES, left))):
         left -= len(chunk)
-        checksum = zlib.crc32(chunk, checksum)
+        checksum = crc32(chunk, checksum)
         yield chunk
     if read() != TRAILER.pack(length, checksum):
         raise StorageCorrupt(f"snapshot {path} is damaged: length or checksum differ", path=str(path))

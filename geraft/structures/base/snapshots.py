@@ -31,7 +31,7 @@ from geraft.replicated.layered_dict import LayeredDict
 from geraft.replicated.seeded_dict import SeededDict
 from geraft.replicated.state_hash import IncrementalStateHash
 from geraft.structures.base.hashes import make_item_hash
-from geraft.structures.base.value_sizes import are_immutable, text_bytes
+from geraft.structures.base.value_sizes import are_immutable, estimate_text_bytes, has_parts, text_bytes
 
 FORMAT = 1
 BEGIN = "begin"
@@ -46,9 +46,9 @@ ITEMS_FIRST = 16
 PIECE_BYTES_MAX = 1024 * 1024
 """Size of the text and bytes in a record, above which each of its keys and values is encoded in its own piece."""
 SMALL_VALUE_BYTES = 128
-"""Maximum average size of the keys and values in a piece that a snapshot keeps in memory until it is stored.
+"""Maximum average size of the Python objects in a piece that a snapshot keeps in memory until it is stored.
 
-Such a piece is small beside the Python objects that it encodes. Pieces with larger values are encoded twice instead.
+Such a piece is small beside these objects. Other pieces are encoded twice instead, which mostly copies long texts.
 """
 SHARED_BYTES_MIN = 4096
 """Size of the text and bytes from which a dict or list is shared although it has no more than ITEMS_FIRST items."""
@@ -177,34 +177,44 @@ class SharedItems:
 
     def encode(self) -> Iterator[EncodedPiece]:
         width = 1 if self._kind is list else 2
-        remaining = chain.from_iterable(self.batches)
         if (count := sum(map(len, self.batches)) // width) <= ITEMS_FIRST:
             header = Packer().pack_array_header if self._kind is list else Packer().pack_map_header
-            yield from self._encode_one_by_one(SET, header(count), remaining)
+            yield from self._encode_one_by_one(SET, header(count), chain.from_iterable(self.batches))
             return
         yield EncodedPiece(pack([SET, self._attribute, self._kind()]))
-        at_once = ITEMS_FIRST
-        while items := list(islice(remaining, width * at_once)):
+        batches, length = iter(self.batches), width * ITEMS_FIRST
+        waiting: list[Any] = []
+        while True:
+            if len(waiting) < length:
+                waiting += next(batches, ())
+            if not waiting:
+                return
+            items = waiting[:length]
+            del waiting[:length]
             record_bytes = 0
             for piece in self._encode_added(items):
                 record_bytes += len(piece.encoded)
                 yield piece
-            at_once = max(min(at_once * PIECE_BYTES // record_bytes, ITEMS_AT_ONCE), 1)
+            length = width * max(min(length // width * PIECE_BYTES // record_bytes, ITEMS_AT_ONCE), 1)
 
     def _encode_added(self, items: list[Any]) -> Iterator[EncodedPiece]:
-        if text_bytes(items) > PIECE_BYTES_MAX:
+        if self.size_bytes > PIECE_BYTES_MAX and estimate_text_bytes(items) > PIECE_BYTES_MAX:
             yield from self._encode_one_by_one(ADD, Packer().pack_array_header(len(items)), items)
         else:
             record = [ADD, self._attribute, items]
-            encoded = pack(record)
-            yield EncodedPiece(encoded, record if len(encoded) > SMALL_VALUE_BYTES * len(items) else None)
+            yield _piece_of(pack(record), record, items)
 
     def _encode_one_by_one(self, kind: str, header: bytes, items: Iterable[Any]) -> Iterator[EncodedPiece]:
         """Yield one record in a piece for each key and value. header: the MessagePack header of their container."""
         yield EncodedPiece(pack([kind, self._attribute, None])[:-1] + header)
         for item in items:
             encoded = pack([[item]])[2:]  # the record and the container count towards the limit of nesting
-            yield EncodedPiece(encoded, item if len(encoded) > SMALL_VALUE_BYTES else None)
+            yield _piece_of(encoded, item, [item])
+
+
+def _piece_of(encoded: bytes, source: Any, values: list[Any]) -> EncodedPiece:
+    """Return the piece that encodes these values. It has its source only if they consist mostly of long texts."""
+    return EncodedPiece(encoded, None if has_parts(values, len(encoded) // SMALL_VALUE_BYTES) else source)
 
 
 class StructuresSnapshot:
@@ -317,7 +327,7 @@ class StructuresSnapshot:
         while batch := tuple(islice(remaining, width * ITEMS_AT_ONCE)):  # the garbage collector skips plain tuples
             batches.append(batch)
             is_shared = is_shared and (not self._has_own_commands or are_immutable(batch))
-            size_bytes += text_bytes(batch) if is_shared else 0
+            size_bytes += estimate_text_bytes(batch)
             yield b""
         items = SharedItems(attribute, list if type(content) is list else dict, batches, size_bytes)
         if is_shared:

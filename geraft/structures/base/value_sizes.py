@@ -1,25 +1,30 @@
 """Quick looks at many stored values, without encoding them: their size, and whether they can be changed in place.
 
-Both functions look into short tuples, in which Flask's caches store their values. They look no deeper, so that their
-time depends only on the number of values.
+text_bytes and are_immutable look into short tuples, in which Flask's caches store their values. They look no deeper, so
+that their time depends only on the number of values.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from itertools import chain, islice
 from typing import Any
 
-from geraft.objects.values import PLAIN
+from geraft.objects.values import PLAIN, parts_of
 
 PARTS_MAX = 8
-"""Maximum length of a tuple or list whose parts are looked at."""
+"""Maximum length of a tuple, list or dict whose parts are looked at."""
+SAMPLE_STEP = 17
+"""Distance between two values of a sample. It is a prime, so that a sample has both keys and values in any pattern."""
+SAMPLED_VALUES_MIN = 128
+"""Number of values from which a sample stands for all of them."""
 TEXTS = frozenset({str, bytes})
 SCALARS = frozenset(PLAIN)
 SEQUENCES = frozenset({tuple, list})
 
 
 def text_bytes(values: Collection[Any]) -> int:
-    """Return the total length of the text and bytes among the values, and in their short tuples and lists."""
+    """Return the total length of the text and bytes among the values, and in those that are short containers."""
     kinds = set(map(type, values))
     if kinds <= TEXTS:
         return sum(map(len, values))
@@ -27,7 +32,24 @@ def text_bytes(values: Collection[Any]) -> int:
     if not kinds.isdisjoint(SEQUENCES):
         short = [value for value in values if type(value) in SEQUENCES and len(value) <= PARTS_MAX]
         size_bytes += sum([len(part) for value in short for part in value if type(part) in TEXTS])
+    if dict in kinds:
+        short = [value.values() for value in values if type(value) is dict and len(value) <= PARTS_MAX]
+        size_bytes += sum([len(part) for value in short for part in value if type(part) in TEXTS])
     return size_bytes
+
+
+def estimate_text_bytes(values: Sequence[Any]) -> int:
+    """Like text_bytes, but look only at a sample if the values are many."""
+    return text_bytes(values) if len(values) < SAMPLED_VALUES_MIN else SAMPLE_STEP * text_bytes(values[::SAMPLE_STEP])
+
+
+def has_parts(values: list[Any], count: int) -> bool:
+    """Return whether the values and all their parts are at least `count` objects. Visits no more than that many."""
+    while len(values) < count and not SCALARS.issuperset(map(type, values)):
+        count -= len(values)
+        containers = [value for value in values if type(value) not in SCALARS]
+        values = list(islice(chain.from_iterable(map(parts_of, containers)), count))
+    return len(values) >= count
 
 
 def are_immutable(values: Collection[Any]) -> bool:
