@@ -27,6 +27,7 @@ from typing import Any, Literal
 from geraft import db, errors
 from geraft.calls.web_requests import run_uncounted
 from geraft.common.environment import typed_size
+from geraft.db.upload_listing import list_directory
 from geraft.db.upload_names import STEP_BYTES_MAX, fits
 
 BYTES_MAX = 100 * 2**20
@@ -41,28 +42,6 @@ _FILES = "CREATE TABLE IF NOT EXISTS files (id TEXT PRIMARY KEY, name TEXT UNIQU
 _CHUNKS = "CREATE TABLE IF NOT EXISTS chunks (id TEXT, start INTEGER, data BLOB, PRIMARY KEY (id, start))"
 _BEGIN_WRITING = "BEGIN IMMEDIATE", _FILES, _CHUNKS
 _EXISTS = "SELECT 1 FROM files WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0') LIMIT 1"  # 0 follows /
-_ENTRIES = """
-WITH RECURSIVE steps(first_file, entry) AS (
-    SELECT NULL, (SELECT substr(name, ?2) FROM files WHERE name > ?1 AND name < ?1 || x'ff' ORDER BY name LIMIT 1)
-    UNION ALL
-    SELECT CASE instr(entry, '/') WHEN 0 THEN entry END, CASE instr(entry, '/') WHEN 0 THEN (
-        SELECT substr(name, ?2) FROM files
-        WHERE name > ?1 || entry AND name < ?1 || x'ff' AND instr(substr(name, ?2), '/') ORDER BY name LIMIT 1
-    ) ELSE (
-        SELECT substr(name, ?2) FROM files
-        WHERE name >= ?1 || substr(entry, 1, instr(entry, '/') - 1) || '0' AND name < ?1 || x'ff' ORDER BY name LIMIT 1
-    ) END FROM steps WHERE entry NOT NULL
-)
-SELECT group_concat(substr(entry, 1, instr(entry, '/')), ''), group_concat(CASE WHEN first_file NOT NULL THEN (
-    SELECT group_concat(substr(name, ?2), '/') FROM files
-    WHERE name >= ?1 || first_file AND name < ?1 || ifnull(entry, x'ff')
-) END, '/') FROM steps
-"""
-"""The subdirectories of a directory and its files, as two texts in which slashes separate the names.
-
-A step from a file passes all files up to the next subdirectory, and records the first of them. A step from a name in a
-subdirectory skips that subdirectory in the index. ?1: the prefix of the names. ?2: the position that follows it.
-"""
 _UNLINK = "UPDATE files SET name = NULL, time = 0 WHERE name = ?"
 _DISPLAYED_TYPES = re.compile(r"(image|audio|video)/.+|application/pdf|text/(plain|css|vtt)")
 Rename = abc.Callable[[str], str] | None
@@ -114,8 +93,8 @@ class Uploads:
         number, and not on the files within the subdirectories.
         """
         prefix = f"{clean_name(path)}/".removeprefix("./")
-        ((directories, files),) = self._select(_ENTRIES, prefix, len(prefix) + 1) or [(None, None)]
-        return sorted((directories or "").split("/")[:-1]), sorted(files.split("/") if files else [])
+        with self._transaction(["BEGIN"]) as connection:
+            return list_directory(connection, prefix) if _has_tables(connection) else ([], [])
 
     def check_size(self, size: int) -> None:
         """Raise CommandTooLarge if a file of this size exceeds the limit. The Django and Flask plugins answer that
@@ -202,8 +181,7 @@ class Uploads:
     def _select(self, query: str, *parameters: object) -> list[Any]:
         """Return the rows of a query. There are none before the first write has created the tables."""
         with self._transaction(["BEGIN"]) as connection:
-            has_tables = connection.execute("SELECT 1 FROM sqlite_master").fetchall()
-            return connection.execute(query, parameters).fetchall() if has_tables else []
+            return connection.execute(query, parameters).fetchall() if _has_tables(connection) else []
 
     @contextmanager
     def _transaction(self, opening: abc.Sequence[str] = _BEGIN_WRITING) -> abc.Iterator[Any]:
@@ -220,6 +198,10 @@ class Uploads:
                 connection.execute(statement)
             yield connection
         self._idle.append(connection)
+
+
+def _has_tables(connection: Any) -> bool:
+    return bool(connection.execute("SELECT 1 FROM sqlite_master").fetchall())
 
 
 def _is_free(connection: Any, name: str) -> bool:

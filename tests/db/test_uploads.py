@@ -119,7 +119,7 @@ def add_names(store: Any, name: str, names: Iterable[str]) -> None:
 def test_listdir_does_not_read_the_names_within_subdirectories(uploads: Uploads, store: Any, name: str) -> None:
     uploads.save("photos/cover", [])
     steps = []
-    for numbers in range(5), range(5, 500):
+    for numbers in range(50), range(50, 5000):
         add_names(store, name, (f"photos/{number % 5}/{number}" for number in numbers))
         (connection,) = uploads._idle
         uploads.listdir("photos")  # SQLite prepares the statements
@@ -129,16 +129,22 @@ def test_listdir_does_not_read_the_names_within_subdirectories(uploads: Uploads,
     assert 0 < steps[1] <= 1.5 * steps[0]
 
 
-def test_listdir_needs_no_search_for_each_file(uploads: Uploads, store: Any, name: str) -> None:
+@pytest.mark.parametrize("ends", [[""], ["/a"], ["/a", ".jpg"]], ids=["files", "subdirectories", "both"])
+def test_listdir_needs_no_search_for_each_entry(uploads: Uploads, store: Any, name: str, ends: list[str]) -> None:
     uploads.save("photos/cover", [])
-    add_names(store, name, (f"photos/{number}" for number in range(499)))
+    add_names(store, name, (f"photos/{number}{ends[number % len(ends)]}" for number in range(499)))
     (connection,) = uploads._idle
     connection.set_progress_handler(step := Mock(return_value=0), 1)
-    assert len(uploads.listdir("photos")[1]) == 500
+    assert sum(map(len, uploads.listdir("photos"))) == 500
     assert step.call_count < 25 * 500
 
 
-def test_listdir_finds_all_names_that_sort_next_to_a_subdirectory(uploads: Uploads, store: Any, name: str) -> None:
+@pytest.mark.parametrize(("names_first", "searches"), [(1, 1), (2, 1), (3, 1), (2, 8), (16, 8)])
+def test_listdir_finds_all_names_that_sort_next_to_a_subdirectory(
+    uploads: Uploads, store: Any, name: str, monkeypatch: pytest.MonkeyPatch, names_first: int, searches: int
+) -> None:
+    monkeypatch.setattr("geraft.db.upload_listing.NAMES_FIRST", names_first)
+    monkeypatch.setattr("geraft.db.upload_listing.SEARCHES_PER_NAME", searches)
     parts = ["a", "a\x01", "a.", "a0", "a1", "0", "\x01", "é", "\U0010ffff"]
     draw = random.Random(1)
     names = {"/".join(draw.choices(parts, k=draw.randint(1, 3))) for _ in range(150)}

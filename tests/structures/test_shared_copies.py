@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from io import BytesIO
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from structure_models import Model
@@ -100,6 +101,7 @@ def fail_in_a_built_in_command(cluster: MemoryCluster[Any]) -> None:
 WRITES: dict[str, Callable[[Any, int], object]] = {
     "cache": lambda store, number: store.cache("pages").set(f"/{number % PAGES}", page(number), ttl_seconds=600),
     "cache of pairs": lambda store, number: store.cache("pages").set(f"/{number % PAGES}", ("p", page(number))),
+    "cache of records": lambda store, number: store.cache("pages").set(f"/{number % PAGES}", {"a": [page(number)]}),
     "dicts of four items": lambda store, number: store.dict(f"d{number % PAGES // 4}").set(number % 4, page(number)),
     "list": lambda store, number: (store.list("l").append(page(number)), number < PAGES or store.list("l").pop(0)),
     "queue": lambda store, number: (store.queue("q").put(page(number)), number < PAGES or store.queue("q").get()),
@@ -226,6 +228,20 @@ def test_state_of_many_small_numbers_still_counts_as_small() -> None:
     cluster.object().dict("d").update(dict.fromkeys(range(2000), 0))
     renew_copy(cluster)
     assert cluster.app._copier.is_state_small
+
+
+@pytest.mark.parametrize("value", [list(range(5000)), {"rows": [[number, "text"] for number in range(50)]}, bytes(100)])
+def test_values_without_long_texts_are_encoded_once(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = MemoryCluster(Structures)
+    cluster.object().dict("d").update(dict.fromkeys(range(100), value))
+    monkeypatch.setattr("geraft.objects.state_machine.shared_copy.pack", Mock(side_effect=AssertionError))
+    assert b"".join(cluster.app.begin_snapshot()()) == state_of(cluster)
+
+
+def test_large_values_after_many_small_ones_are_encoded_in_small_pieces() -> None:
+    cluster = MemoryCluster(Structures)
+    cluster.object().list("l").extend([*range(300), *map(page, range(PAGES))])
+    assert max(map(len, cluster.app.begin_snapshot()())) < 2 * snapshots.PIECE_BYTES_MAX
 
 
 @pytest.mark.parametrize("count", [1, 16, 17, 40])
