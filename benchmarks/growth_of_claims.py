@@ -65,11 +65,11 @@ def measure(folder: Path, count: int, seconds: float, feature_level: int) -> flo
         worker = subprocess.Popen([*command, "--prefetch-multiplier", "50"], cwd=folder, stdout=subprocess.DEVNULL)
         try:
             send_tasks(folder, count)
-            time.sleep(LEASE_SECONDS)
+            time.sleep(LEASE_SECONDS)  # each lease joins the shared renewal when it is first due
             index = store.node.status().commit_index
             wait_until("the backup follows", lambda: any(one.index >= index for one in store.node.status().feeds), 60)
             before = bytes_below(backup)
-            time.sleep(seconds)
+            time.sleep(seconds)  # the period of the measurement
             growth = (bytes_below(backup) - before) / seconds
             held = sum(store.queue_sizes(name)[2] for name, kind in store.names().items() if kind == "queue")
             assert held == count, f"the worker holds {held} of {count} tasks"

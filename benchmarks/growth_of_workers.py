@@ -118,7 +118,7 @@ def measure_idle(site: Site) -> dict[str, float]:
         return 1000 * cpu_seconds(site.nodes[:1]), read_calls(site.nodes[0])
 
     before = figures()
-    time.sleep(MEASURED_SECONDS)
+    time.sleep(MEASURED_SECONDS)  # the period of the measurement
     cpu_ms, reads = ((last - first) / MEASURED_SECONDS for first, last in zip(before, figures(), strict=True))
     return {"idle node, CPU ms a second": cpu_ms, "its read calls a second": reads}
 
@@ -129,7 +129,7 @@ def measure_commits(site: Site) -> dict[str, float]:
         pipe.send((begin, begin + MEASURED_SECONDS))
 
     def figures_at(moment: float) -> tuple[float, ...]:
-        time.sleep(max(moment - time.monotonic(), 0.0))
+        time.sleep(max(moment - time.monotonic(), 0.0))  # the workers begin and end at these moments
         return 1e6 * cpu_seconds(site.workers), 1e6 * cpu_seconds(site.nodes), wake_ups(site.workers)
 
     before, after = figures_at(begin), figures_at(begin + MEASURED_SECONDS)
@@ -154,7 +154,7 @@ def main() -> None:
     counts = sorted({*given.workers, *([LARGE_WORKERS] if given.large else [])})
     with ExitStack() as stack:
         sites = {str(count): stack.enter_context(site_with(count)) for count in counts}
-        time.sleep(IDLE_AFTER_SECONDS)
+        time.sleep(IDLE_AFTER_SECONDS)  # a question to the workers would keep them from becoming idle
         pairs = [(str(count), str(counts[0])) for count in counts[1:]]
         compare("workers", sites, [measure_idle, measure_commits], pairs, given.rounds)
 

@@ -263,7 +263,7 @@ class ReplicatedObject:
 
     def _geraft_restore_records(self, records: Iterator[Any]) -> None:
         """Do what restore() does, with the decoded records of the snapshot."""
-        raise NotImplementedError
+        raise TypeError(f"{type(self).__name__} can't be restored from records")
 
     def _geraft_hash_variant(self) -> int:
         """Return a number below 2**31 for a new object. Nodes compare their states only if their numbers are equal."""
