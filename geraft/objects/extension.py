@@ -153,6 +153,9 @@ class ObjectExtension(NodeExtension):
     def on_stuck(self, index: int) -> str:
         return self._checks.way_out(index)
 
+    def hash_variant(self) -> int:
+        return self._checks.hash_variant()
+
     def needs_newer_code(self) -> bool:
         return self._is_checked and self._checks.take_missing_method()
 

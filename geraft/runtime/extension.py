@@ -280,6 +280,13 @@ class NodeExtension:
         """
         return False
 
+    def hash_variant(self) -> int:
+        """Return a number below 2**32. Like state_hash_version, it must be equal for two hashes to be compared.
+
+        Objects need it, because a deploy that adds a field to a stored dataclass changes the hash of the same state.
+        """
+        return 0
+
     def space_need(self, command: bytes) -> SpaceNeed:
         """Return the free disk space that a command needs. This runs on the hub, so it must not decode all of it.
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from geraft.common.versions import HASHED_VARIABLES_LEVEL
+from geraft.common.versions import HASHED_FIELDS_LEVEL, HASHED_VARIABLES_LEVEL
 from geraft.errors import SnapshotFailed
 from geraft.objects.default_hash import add_variables, hash_attributes
 from geraft.objects.name_guard import NameGuard
 from geraft.objects.omitted import omit_instructions
+from geraft.objects.registry import checksum_of_fields
 from geraft.objects.replay_check import NO_STEP, ReplayCheck
 from geraft.objects.snapshots import CHECKED_PARTS_MAX
 from geraft.objects.state_digests import StateDigests
@@ -131,6 +132,10 @@ class UserClassChecks:
         state = self._live.state
         of_attributes = {} if self._user_code.has_snapshot else self._digests.of_attributes(state)
         self._check.note_digests(of_attributes | self._digests.of_variables() | self._digests.of_own_hash(state))
+
+    def hash_variant(self) -> int:
+        """See NodeExtension.hash_variant. A process may register a dataclass after its node has started."""
+        return checksum_of_fields() if self._live.context.feature_level >= HASHED_FIELDS_LEVEL else 0
 
     def _hash_state(self) -> bytes | None:
         live = self._live

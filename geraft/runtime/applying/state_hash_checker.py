@@ -74,6 +74,7 @@ class StateHashChecker:
         self._links = links
         self._makes = overrides_state_hash(app)
         self._default_hash = None if self._makes else extension.default_hash
+        self._hash_variant = extension.hash_variant
         self.seconds = 0.0
         self._proved: StateHash | None = None
         """The majority's hash from a check of whole states, kept until this node has finished computing its own
@@ -196,7 +197,7 @@ class StateHashChecker:
             raise TypeError(f"state_hash must return bytes, not {type(hash).__name__}")
         if not 0 < len(hash) <= HASH_BYTES:
             hash = blake2b(hash, digest_size=HASH_BYTES).digest()
-        version = self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")
+        version = (self._app.state_hash_version ^ self._hash_variant()).to_bytes(HASH_VERSION_BYTES, "big")
         return StateHash(index, version + hash, full)
 
     def _failed(self, error: Exception) -> None:
