@@ -153,6 +153,9 @@ class ObjectExtension(NodeExtension):
     def on_stuck(self, index: int) -> str:
         return self._checks.way_out(index)
 
+    def last_editable_index(self) -> int:
+        return self._checks.user_code_index
+
     def hash_variant(self) -> int:
         return self._checks.hash_variant()
 

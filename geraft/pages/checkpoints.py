@@ -79,7 +79,8 @@ class Checkpoints:
         snapshots = self._node.snapshots
         if snapshots.is_storing:
             return
-        if self._stored is not None and not (self._valid() and self._app.may_keep_checkpoint()):
+        is_useful = self._valid() and not self._is_suspected() and self._app.may_keep_checkpoint()
+        if self._stored is not None and not is_useful:
             self._stored, self._may_have_others = None, True
         self._delete_others()
         self._looks_left -= 1
@@ -94,13 +95,20 @@ class Checkpoints:
             self._delete_others()
 
     def is_due_at_stop(self) -> bool:
-        """Any thread."""
-        return self._is_due(min(STOP_BYTES, self._node.snapshots.log_bytes_min))
+        """Return whether make_at_stop has work. Any thread."""
+        return self._is_suspected() or self._is_due(min(STOP_BYTES, self._node.snapshots.log_bytes_min))
 
     def make_at_stop(self) -> None:
-        """Make a checkpoint if one is due. No other thread may be storing a snapshot."""
-        if self.is_due_at_stop() and (store := self._begin()):
+        """Make a checkpoint if one is due, or delete a suspected one. No other thread may be storing a snapshot."""
+        if self._is_suspected():
+            self._stored, self._may_have_others = None, True
+            self._delete_others()
+        elif self.is_due_at_stop() and (store := self._begin()):
             store()
+
+    def _is_suspected(self) -> bool:
+        """Return whether the state may be wrong in a way that a start from the snapshot and the log would correct."""
+        return self._node.applier.suspected_index > self._node.snapshots.newest_index
 
     def _valid(self) -> Position | None:
         """Return the position of the checkpoint, unless the node has got another snapshot since."""
@@ -110,7 +118,9 @@ class Checkpoints:
     def _is_due(self, bytes_min: int) -> bool:
         """Return whether a new checkpoint saves at least this size, and no less than it writes."""
         snapshots = self._node.snapshots
-        if not snapshots.is_automatic or (self._has_user_class and not self._is_at_own_snapshot()):
+        if not snapshots.is_automatic or self._is_suspected():
+            return False
+        if self._has_user_class and not self._is_at_own_snapshot():
             return False
         valid = self._valid()
         log_bytes = snapshots.uncovered_bytes - (valid.log_bytes if valid is not None else 0)

@@ -324,6 +324,13 @@ class NodeExtension:
         """
         return 0
 
+    def last_editable_index(self) -> int:
+        """Return the last entry since the start that has run code which the user may edit; else 0. Any thread.
+
+        Objects need it, so that a member which returns with edited code gets a snapshot in place of such entries.
+        """
+        return 0
+
     def shared_bytes(self, index: int) -> int:
         """Return the part of a snapshot's size that it shares with these files, and so has not written.
 

@@ -151,6 +151,9 @@ class ApplierView(Protocol):
     def last_whole_index(self) -> int: ...
 
     @property
+    def suspected_index(self) -> int: ...
+
+    @property
     def cluster_state(self) -> ClusterState: ...
 
     @property

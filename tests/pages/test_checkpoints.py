@@ -14,6 +14,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from opened_nodes import OpenedNodes
 from single_app import SingleApp, damage_page, data_files, flip_bit, page, read_pages
 
 import geraft
@@ -22,10 +23,13 @@ from geraft.errors import StorageCorrupt
 from geraft.objects.app import ObjectApp
 from geraft.pages import file_care
 from geraft.pages.app import DatabasesApp
+from geraft.pages.checkpoints import Checkpoints
 from geraft.pages.extension import DatabasesExtension
 from geraft.pages.snapshots.checkpoint_file import CheckpointFiles, Position
+from geraft.runtime.applying.state_hash_checker import StateHashChecker
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
+from geraft.structures.collections.dict_state import DictState
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.power_loss import PowerLoss
 
@@ -359,3 +363,37 @@ def test_rule_49_new_class_applies_the_entries_after_the_snapshot(site: Site) ->
     site.kind = shop()
     with site.running() as store:
         assert site.has_read_snapshot and names(store) == ["first", "second"]
+
+
+# A state that differs between the nodes
+
+
+@pytest.mark.parametrize("looks", [False, True], ids=["deleted at the stop", "deleted by a look"])
+def test_rule_49_restart_corrects_a_state_that_differs_from_the_other_voters(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looks: bool
+) -> None:
+    config = replace(CONFIG, state_check_entries=8)
+    with closing(OpenedNodes(tmp_path, Structures, lambda _: config, size=2, timeout_seconds=60)) as nodes:
+        store, site = nodes["n2"], Site(tmp_path / "n2", nodes.members["n2"])
+        query(store, "CREATE TABLE rows (name, data)")
+        write(store, "first", 3 * KIB)
+        store.node.take_snapshot()
+        store.dict("prices")["tea"] = 100
+        store.wait_until_applied(store.node.read_index())
+        parts = store.node.raft_node._runtime.parts
+        with monkeypatch.context() as patches:
+            patches.setattr(StateHashChecker, "check", lambda *_: None)  # a checkpoint comes first
+            with (live := parts.app.app._live).lock:
+                live.state._find(DictState, "prices").put("tea", 500)
+            wrong_index = store.node.read_index()
+            write(store, "second")
+            wait_until("a checkpoint", lambda: site.checkpoint_index > wrong_index)
+        if not looks:
+            monkeypatch.setattr(Checkpoints, "look", lambda _: None)
+        wait_until("a suspicion", lambda: store.dict("prices").incr("count") and parts.applier.suspected_index)
+        if looks:
+            wait_until("no checkpoint", lambda: not site.checkpoints)
+        store.node.stop(PATIENCE_SECONDS)
+        nodes.start("n2")
+        nodes["n2"].wait_until_applied(wrong_index)
+        assert nodes["n2"].with_options(consistency="stale").dict("prices")["tea"] == 100

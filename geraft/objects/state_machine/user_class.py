@@ -79,6 +79,11 @@ class UserClassChecks:
         return self._last.command_index
 
     @property
+    def user_code_index(self) -> int:
+        """The last entry that has called a command or time_passed of the user. Any thread."""
+        return max(self._last.command_index, self._last.time_index)
+
+    @property
     def state_bytes(self) -> int:
         """The size of the state when it was last encoded."""
         return self._copier.state_bytes
@@ -170,7 +175,7 @@ class UserClassChecks:
         snapshot_index: the index of the node's newest snapshot. feed_indexes: the positions of the consumers of feeds.
         """
         last = self._last
-        if max(last.command_index, last.time_index) <= snapshot_index:
+        if self.user_code_index <= snapshot_index:
             return False
         if self._check.last_index:
             raise SnapshotFailed("the replay after its start is not complete")

@@ -247,6 +247,11 @@ class Applier(WorkerThread):
         return self._progress.applied_index
 
     @property
+    def suspected_index(self) -> int:
+        """Index of the last entry since the start at which the state of some node was suspected; else 0. Any thread."""
+        return self.hash_checker.full_index
+
+    @property
     def cluster_state(self) -> ClusterState:
         """The ClusterState after the last applied entry. Other threads may use only its members marked "any thread"."""
         return self.batches.cluster_state

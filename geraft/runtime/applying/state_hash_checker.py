@@ -55,6 +55,7 @@ class StateHashChecker:
     label: the node's name in log messages.
     sound_index: the index of the last check at which the state matched the majority's.
     differing: the checks at which the state did not match.
+    full_index: the index of the last check of whole states, which follows only after hashes have differed.
     seconds: the time that the last advisory hash took.
     """
 
@@ -85,6 +86,7 @@ class StateHashChecker:
         discarded."""
         self.sound_index = 0
         self.differing: list[int] = []
+        self.full_index = 0
 
     @property
     def is_advisory(self) -> bool:
@@ -105,8 +107,10 @@ class StateHashChecker:
         """
         if self.is_wrong(cluster_state, check.agreed) and self._links.events.quarantines:
             raise Diverged(entry.index - 1)
-        if check.full and self._app_disk is not None:
-            self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
+        if check.full:
+            self.full_index = entry.index
+            if self._app_disk is not None:
+                self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
         made = self._make(entry.index, check.full)
         if made is not None:
             self._take_and_report(cluster_state, made)

@@ -37,7 +37,8 @@ class Mark(NamedTuple):
 class AbsenceAllowance:
     """Reports to the core from which entry on the log is cheaper than a snapshot, and the disk can spare it.
 
-    The node knows only the size of the entries that it has applied since its start, so it allows no earlier ones.
+    The node knows only the size of the entries that it has applied since its start, so it allows no earlier ones. It
+    allows no entry that runs the user's code either, because the member may return with another version of that code.
 
     update: a function that passes the event to the core.
     trailing_entries: Config.trailing_entries. A value below the default asks for a short log, so nothing is allowed.
@@ -67,7 +68,8 @@ class AbsenceAllowance:
         marks = self._marks = [mark for mark in self._marks if mark.cost_until(now) < allowed_bytes]
         if allowed_bytes and (not marks or marks[-1].cost_until(now) >= allowed_bytes / MARKS_MAX):
             marks.append(now)
-        self._update(AbsenceAllowed(after=marks[0].entry_index if marks else INDEX_MAX))
+        after = max(marks[0].entry_index, self._extension.last_editable_index()) if marks else INDEX_MAX
+        self._update(AbsenceAllowed(after=after))
 
     def _allowed_bytes(self) -> float:
         newest = self._snapshots.newest
