@@ -111,7 +111,7 @@ FEATURE_LEVELS = (
         "0.8.0",
         (
             "the default state hash of an object covers its declared variables",
-            "nodes compare the hashes from state_hash only if their registered dataclasses have the same fields",
+            "a field that a deploy adds to a stored dataclass puts no node into quarantine",
             "a dict may expire as a whole, so that one entry prolongs all records of a Celery chord",
             "a cache may have a limit in bytes",
             "one small entry renews all locks and messages that a process holds",
@@ -134,7 +134,7 @@ REFERENCES_LEVEL = 5
 HASHED_VARIABLES_LEVEL = 7
 """The feature level from which the default state hash of an object covers its declared variables."""
 HASHED_FIELDS_LEVEL = 7
-"""The feature level from which the version of a class's own hash depends on the fields of registered dataclasses."""
+"""The feature level from which the version of a hash of the whole state depends on the fields of its dataclasses."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 

@@ -106,7 +106,7 @@ def _compare_full(
     """Like _compare, for a check of whole states, whose result is certain."""
     tally = leader.tally
     if not differing:
-        if agreed is not None and tally.suspects and tally.of(index).keys() >= tally.suspects:
+        if agreed is not None and tally.suspects and all(tally.of(index).get(id) == agreed for id in tally.suspects):
             raft.alarm(
                 f"{' and '.join(sorted(tally.suspects))} reported another hash of the state than the others, but the"
                 " states are the same: if that happens again, test the memory of that machine"

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, NamedTuple, TypeVar, overload
 from weakref import WeakSet
-from zlib import crc32
 
 from geraft.errors import ConfigError
 
@@ -60,13 +59,6 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
     if kind is None:
         return lambda kind: _register(kind, name)
     return _register(kind, name)
-
-
-def checksum_of_fields() -> int:
-    """Return a CRC-32 of the names and fields of the user's registered dataclasses; 0 if there are none."""
-    registered = [one for one in by_name.copy().values() if one.fields is not None]
-    fields = sorted((one.name, one.fields) for one in registered if not one.name.startswith("geraft."))
-    return crc32(ascii(fields).encode()) if fields else 0
 
 
 def register_again(registered: Registered) -> None:

@@ -28,6 +28,8 @@ log = Logger(__name__)
 
 STOP_BYTES = 2**20
 """A stopping node makes a checkpoint if that spares its next start reading this size."""
+READ_BYTES = 2**20
+"""Size of the log that a starting node reads at once."""
 RETRY_LOOKS = 60
 """Number of looks between a failed checkpoint and the next attempt."""
 
@@ -58,6 +60,7 @@ class Checkpoints:
             try:
                 position, reference = self._files.open(index)
                 _check_history(position, state, read_log)
+                _check_unsuspected(position, state, read_log)
                 if self._has_user_class and position.entry_index != position.snapshot[0]:
                     raise StorageCorrupt("it has entries that the present class has not applied")
                 self._app.install_checkpoint(reference, position.entry_index)
@@ -95,15 +98,12 @@ class Checkpoints:
             self._delete_others()
 
     def is_due_at_stop(self) -> bool:
-        """Return whether make_at_stop has work. Any thread."""
-        return self._is_suspected() or self._is_due(min(STOP_BYTES, self._node.snapshots.log_bytes_min))
+        """Any thread."""
+        return self._is_due(min(STOP_BYTES, self._node.snapshots.log_bytes_min))
 
     def make_at_stop(self) -> None:
-        """Make a checkpoint if one is due, or delete a suspected one. No other thread may be storing a snapshot."""
-        if self._is_suspected():
-            self._stored, self._may_have_others = None, True
-            self._delete_others()
-        elif self.is_due_at_stop() and (store := self._begin()):
+        """Make a checkpoint if one is due. No other thread may be storing a snapshot."""
+        if self.is_due_at_stop() and (store := self._begin()):
             store()
 
     def _is_suspected(self) -> bool:
@@ -190,3 +190,13 @@ def _check_history(position: Position, state: StoredState, read_log: ReadLog) ->
         raise StorageCorrupt("the log does not reach from the snapshot to its entry")
     if index > position.snapshot[0] and read_log(index, index, 1)[0].time != position.entry_time:
         raise StorageCorrupt("the log has another entry at its index")
+
+
+def _check_unsuspected(position: Position, state: StoredState, read_log: ReadLog) -> None:
+    """Raise StorageError if a check of whole states follows the checkpoint, because its state may then be wrong."""
+    index = position.entry_index
+    while index < state.last_entry.index:
+        batches = read_log(index + 1, state.last_entry.index, READ_BYTES)
+        if any(batch.check is not None and batch.check.full for batch in batches):
+            raise StorageCorrupt("the hashes of the nodes' states have differed since")
+        index = batches[-1].last_entry.index

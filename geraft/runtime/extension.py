@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.app import RaftApp
@@ -280,12 +281,13 @@ class NodeExtension:
         """
         return False
 
-    def hash_variant(self) -> int:
-        """Return a number below 2**32. Like state_hash_version, it must be equal for two hashes to be compared.
+    def recording_schemas(self, schemas: set[str]) -> AbstractContextManager[None]:
+        """Return a context that adds the schemas of the values that are hashed in it to the set. Two hashes of whole
+        states are compared only if they have covered the same schemas.
 
         Objects need it, because a deploy that adds a field to a stored dataclass changes the hash of the same state.
         """
-        return 0
+        return nullcontext()
 
     def space_need(self, command: bytes) -> SpaceNeed:
         """Return the free disk space that a command needs. This runs on the hub, so it must not decode all of it.
@@ -321,13 +323,6 @@ class NodeExtension:
         """Return the size that the entries since the start have written to these files. Any thread.
 
         Databases need it, because a small change of a page makes each node write the whole page.
-        """
-        return 0
-
-    def last_editable_index(self) -> int:
-        """Return the last entry since the start that has run code which the user may edit; else 0. Any thread.
-
-        Objects need it, so that a member which returns with edited code gets a snapshot in place of such entries.
         """
         return 0
 

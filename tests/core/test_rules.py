@@ -2297,6 +2297,14 @@ def test_rule_17_wrong_incremental_hash_proves_nothing() -> None:
     assert alarm.message.startswith("3 reported another hash")
 
 
+def test_rule_17_full_hash_of_another_version_causes_no_alarm() -> None:
+    raft, index = leader_after_state_check()
+    ((whole, _),) = checks(report_hashes(raft, index, b"same", b"same", b"with a new field"))
+    effects = report_hashes(raft, whole, b"same", b"same", b"", full=True)
+    effects += answer_round(raft, "3", state_hashes=(StateHash(whole, b"next" + b"with a new field", full=True),))
+    assert not only(effects, Alarm)
+
+
 def test_rule_17_no_state_is_judged_wrong_without_a_majority() -> None:
     raft, index = leader_after_state_check()
     ((whole, _),) = checks(report_hashes(raft, index, b"a", b"b", b"c"))

@@ -368,7 +368,7 @@ def test_rule_49_new_class_applies_the_entries_after_the_snapshot(site: Site) ->
 # A state that differs between the nodes
 
 
-@pytest.mark.parametrize("looks", [False, True], ids=["deleted at the stop", "deleted by a look"])
+@pytest.mark.parametrize("looks", [False, True], ids=["refused at the start", "deleted by a look"])
 def test_rule_49_restart_corrects_a_state_that_differs_from_the_other_voters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looks: bool
 ) -> None:

@@ -32,7 +32,7 @@ class Measured:
         self.snapshots: Any = SimpleNamespace(newest=SimpleNamespace(size_bytes=100 * MIB))
         self.disk: Any = SimpleNamespace(space=DiskSpace(10_000 * MIB, 1000 * MIB))
         self.written_bytes = 0
-        extension: Any = SimpleNamespace(written_bytes=lambda: self.written_bytes, last_editable_index=lambda: 0)
+        extension: Any = SimpleNamespace(written_bytes=lambda: self.written_bytes, is_editable=False, is_hidden=False)
         self._events: list[Any] = []
         self.allowance = AbsenceAllowance(
             self.applier, extension, self.snapshots, self.disk, self._events.append, trailing_entries
@@ -110,10 +110,9 @@ def is_cutting(raft: Any) -> bool:
 
 
 @pytest.fixture
-def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[OpenedNodes]:
+def nodes(tmp_path: Path) -> Iterator[OpenedNodes]:
     """Three nodes with 12 MiB of data. Each of them allows an absence that begins now."""
-    kind = getattr(request, "param", Structures)
-    with closing(OpenedNodes(tmp_path, kind, lambda _: CONFIG, timeout_seconds=60)) as nodes:
+    with closing(OpenedNodes(tmp_path, Structures, lambda _: CONFIG, timeout_seconds=60)) as nodes:
         upload(nodes, "earlier", 12)
         wait_until("allowed", lambda: all(core(nodes, id).cut.allowed_after < INDEX_MAX for id in nodes.members))
         yield nodes
@@ -172,18 +171,15 @@ class Shop(Structures):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [Shop], indirect=True)
-@pytest.mark.parametrize("sells", [False, True])
-def test_rule_20_log_is_not_kept_for_a_member_that_has_missed_a_command_of_the_user(
-    nodes: OpenedNodes, sells: bool
-) -> None:
+def test_rule_20_member_with_commands_of_the_user_gets_a_snapshot(tmp_path: Path) -> None:
     """The member may return with an edited command."""
-    nodes[nodes.leader()].sell()
-    _, left_index = stop_follower(nodes)
-    if sells:
+    with closing(OpenedNodes(tmp_path, Shop, lambda _: CONFIG, timeout_seconds=60)) as nodes:
+        upload(nodes, "earlier", 12)
+        for store in nodes.running.values():
+            store.node.raft_node._runtime.parts.absence_allowance.measure()
+        away, left_index = stop_follower(nodes)
         nodes[nodes.leader()].sell()
-    for name in "first", "second", "last":
-        upload(nodes, name, 1)
-    wait_until("the logs are cut", lambda: have_cut_beyond(nodes, left_index + 1 if sells else left_index // 2))
-    wait_until("the cuts have ended", lambda: not any(is_cutting(core(nodes, id)) for id in nodes.running))
-    assert all((nodes.status(id).log_base_index > left_index) == sells for id in nodes.running)
+        for name in "first", "second", "last":
+            upload(nodes, name, 1)
+        wait_until("the logs are cut", lambda: have_cut_beyond(nodes, left_index + 1))
+        assert fetches_snapshot(nodes, away, left_index)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from geraft.common.versions import HASHED_FIELDS_LEVEL, HASHED_VARIABLES_LEVEL
+from geraft.common.versions import HASHED_VARIABLES_LEVEL
 from geraft.errors import SnapshotFailed
 from geraft.objects.default_hash import add_variables, hash_attributes
 from geraft.objects.name_guard import NameGuard
 from geraft.objects.omitted import omit_instructions
-from geraft.objects.registry import checksum_of_fields
 from geraft.objects.replay_check import NO_STEP, ReplayCheck
 from geraft.objects.snapshots import CHECKED_PARTS_MAX
 from geraft.objects.state_digests import StateDigests
@@ -79,11 +78,6 @@ class UserClassChecks:
         return self._last.command_index
 
     @property
-    def user_code_index(self) -> int:
-        """The last entry that has called a command or time_passed of the user. Any thread."""
-        return max(self._last.command_index, self._last.time_index)
-
-    @property
     def state_bytes(self) -> int:
         """The size of the state when it was last encoded."""
         return self._copier.state_bytes
@@ -138,10 +132,6 @@ class UserClassChecks:
         of_attributes = {} if self._user_code.has_snapshot else self._digests.of_attributes(state)
         self._check.note_digests(of_attributes | self._digests.of_variables() | self._digests.of_own_hash(state))
 
-    def hash_variant(self) -> int:
-        """See NodeExtension.hash_variant. A process may register a dataclass after its node has started."""
-        return checksum_of_fields() if self._live.context.feature_level >= HASHED_FIELDS_LEVEL else 0
-
     def _hash_state(self) -> bytes | None:
         live = self._live
         with live.lock:
@@ -175,7 +165,7 @@ class UserClassChecks:
         snapshot_index: the index of the node's newest snapshot. feed_indexes: the positions of the consumers of feeds.
         """
         last = self._last
-        if self.user_code_index <= snapshot_index:
+        if max(last.command_index, last.time_index) <= snapshot_index:
             return False
         if self._check.last_index:
             raise SnapshotFailed("the replay after its start is not complete")

@@ -38,7 +38,8 @@ class AbsenceAllowance:
     """Reports to the core from which entry on the log is cheaper than a snapshot, and the disk can spare it.
 
     The node knows only the size of the entries that it has applied since its start, so it allows no earlier ones. It
-    allows no entry that runs the user's code either, because the member may return with another version of that code.
+    allows none for a class with code of the user: the member may return with edited code, and a snapshot spares it
+    running old entries with that code (docs/hazards.md, rule 20).
 
     update: a function that passes the event to the core.
     trailing_entries: Config.trailing_entries. A value below the default asks for a short log, so nothing is allowed.
@@ -68,12 +69,12 @@ class AbsenceAllowance:
         marks = self._marks = [mark for mark in self._marks if mark.cost_until(now) < allowed_bytes]
         if allowed_bytes and (not marks or marks[-1].cost_until(now) >= allowed_bytes / MARKS_MAX):
             marks.append(now)
-        after = max(marks[0].entry_index, self._extension.last_editable_index()) if marks else INDEX_MAX
-        self._update(AbsenceAllowed(after=after))
+        self._update(AbsenceAllowed(after=marks[0].entry_index if marks else INDEX_MAX))
 
     def _allowed_bytes(self) -> float:
         newest = self._snapshots.newest
-        if newest is None or self.trailing_entries < TRAILING_ENTRIES:
+        has_user_code = self._extension.is_editable or self._extension.is_hidden
+        if newest is None or self.trailing_entries < TRAILING_ENTRIES or has_user_code:
             return 0
         free_bytes, reserve_bytes = self._disk.space
         return min(newest.size_bytes, SPARE_SHARE * max(free_bytes - reserve_bytes, 0))
