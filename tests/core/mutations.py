@@ -41,6 +41,13 @@ MUTATIONS = (
         ),
     ),
     Mutation(
+        "a full hash of another version counts as equal",
+        "state_checks.py",
+        "tally.of(index).get(id) == agreed for id",
+        "id in tally.of(index) for id",
+        ("test_rule_17_full_hash_of_another_version_causes_no_alarm",),
+    ),
+    Mutation(
         "hashes of different methods are compared",
         "entries.py",
         " and self.hash[:HASH_VERSION_BYTES] == other.hash[:HASH_VERSION_BYTES]",

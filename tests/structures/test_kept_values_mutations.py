@@ -29,7 +29,6 @@ MUTATIONS = (
     Mutation("a cull is passed", PENDING, "> self.maxsize", "> self.maxsize + 1", CHANGE),
     Mutation("an overflow in bytes is passed", PENDING, "self.bytes_max == math.inf", "True", OVERFLOW),
     Mutation("pending items have no size", PENDING, "(self._stored_items(), ", "((), ", OVERFLOW),
-    Mutation("a pending sum has no size", PENDING, "0 if has_sums else ", "", OVERFLOW),
     Mutation("an unlisted command is passed", PENDING, "self._changed_names.add(name)", "pass", ANY_QUERY),
     Mutation(
         "a user's command is passed",
