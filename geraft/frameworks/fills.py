@@ -20,7 +20,7 @@ from geraft.objects.values import unpack
 from geraft.structures import Structures
 from geraft.structures.base.cluster_level import has_level
 from geraft.structures.base.handle import checked_ttl
-from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL
+from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL, item_bytes
 from geraft.threads.native import fork_generation, monotonic
 
 log = Logger(__name__)
@@ -126,10 +126,11 @@ def _write(fills: list[Fill]) -> None:
             seconds = 0 if fill.expires_at == math.inf else fill.expires_at - now
             by_cache.setdefault(fill.cache, []).append((fill.key, fill.value(), seconds, fill.deletion_count))
     calls = [(cache.name, items, cache.maxsize, cache.cull_frequency) for cache, items in by_cache.items()]
-    store, limits = fills[0].cache.store, [cache.bytes_max for cache in by_cache]
+    store = fills[0].cache.store
     try:
-        if any(limits) and has_level(store, BYTE_LIMIT_LEVEL):
-            store.cache_fill_limited.many([(*call, limit) for call, limit in zip(calls, limits, strict=True)])
+        if any(cache.bytes_max for cache in by_cache) and has_level(store, BYTE_LIMIT_LEVEL):
+            limits = [(cache.bytes_max, [item_bytes(*item[:2]) for item in items]) for cache, items in by_cache.items()]
+            store.cache_fill_limited.many([(*call, *limit) for call, limit in zip(calls, limits, strict=True)])
         else:
             store.cache_fill.many(calls)
     except CommandTooLarge as error:

@@ -76,9 +76,9 @@ def use_caches(store: Structures) -> None:
     with suppress(FeatureLevelTooLow):  # the first key was deleted after its miss, and the second one exists
         store.cache_fill("pages", [(key, "filled", 100, 1) for key in ("/7", "hits", "/new")], 5, 3)
     with suppress(FeatureLevelTooLow):  # each write drops the large item of the one before
-        store.cache_set_limited("large", {"small": 1, "a": bytes(4100)}, 0, 0, 3, 5000)
-        store.cache_add_limited("large", "b", ["b" * 4100], 0, 0, 3, 5000)
-        store.cache_fill_limited("large", [("c", bytes(4100), 100, 2)], 0, 3, 5000)
+        store.cache_set_limited("large", {"small": 1, "a": bytes(4100)}, 0, 0, 3, 5000, [6, 4101])
+        store.cache_add_limited("large", "b", ["b" * 4100], 0, 0, 3, 5000, [4105])
+        store.cache_fill_limited("large", [("c", bytes(4100), 100, 2)], 0, 3, 5000, [4101])
 
 
 def use_sets(store: Structures) -> None:

@@ -168,19 +168,20 @@ class StructureCalls(ObjectCalls):
         fills = [(self.random.choice(WORDS), self.values.value(), self._maybe_seconds(), count) for count in counts]
         return self.name("cache"), fills, *self._cache_limits()[1:]
 
-    def _bytes_max(self) -> int:
-        return self.random.choice((0, 100, 10_000, 30_000))
+    def _limit_and_sizes(self, item_count: int) -> tuple[int, list[int]]:
+        sizes = [self.random.choice((10, 4096, 4097, 6000)) for _ in range(item_count)]
+        return self.random.choice((0, 100, 10_000, 30_000)), sizes
 
     def cache_set_limited(self) -> Arguments:
-        name, items, *limits = self.cache_set()
-        large = {self.random.choice(WORDS): bytes(self.random.randrange(4000, 4200))}
-        return name, items | large, *limits, self._bytes_max()
+        arguments = self.cache_set()
+        return *arguments, *self._limit_and_sizes(len(arguments[1]))
 
     def cache_add_limited(self) -> Arguments:
-        return *self.cache_add(), self._bytes_max()
+        return *self.cache_add(), *self._limit_and_sizes(1)
 
     def cache_fill_limited(self) -> Arguments:
-        return *self.cache_fill(), self._bytes_max()
+        arguments = self.cache_fill()
+        return *arguments, *self._limit_and_sizes(len(arguments[1]))
 
     def cache_increase(self) -> Arguments:
         return self.name("cache"), self.values.key(), self.values.number()

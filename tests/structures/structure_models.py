@@ -231,10 +231,11 @@ class LimitedCacheModel(CacheModel):
     def draw(rng: random.Random) -> Drawn:
         key, value = rng.choice(DictModel.keys), bytes(rng.choice((10, 4095, 4096, 4097, 6000)))
         limits, bytes_max = (0, 7, 3), rng.choice((5000, 15_000, 20_000))
+        sizes = [len(value)]
         return rng.choice(
             [
-                *[("cache_set_limited", "x", {key: value}, *limits, bytes_max)] * 3,
-                ("cache_add_limited", "x", key, value, *limits, bytes_max),
+                *[("cache_set_limited", "x", {key: value}, *limits, bytes_max, sizes)] * 3,
+                ("cache_add_limited", "x", key, value, *limits, bytes_max, sizes),
                 ("cache_set", "x", {key: value}, *limits),
                 ("cache_delete", "x", [key]),
             ]
@@ -245,18 +246,18 @@ class LimitedCacheModel(CacheModel):
         self.limited_keys -= set(items)
 
     def cache_set_limited(self, name: str, items: dict[Any, Any], *arguments: Any) -> None:
-        self.cache_set(name, items, *arguments[:-1])
-        self.limit_bytes(set(items), arguments[-1])
+        self.cache_set(name, items, *arguments[:-2])
+        self.limit_bytes(set(items), arguments[-2])
 
     def cache_add_limited(self, name: str, key: Any, *arguments: Any) -> bool:
-        is_added = self.cache_add(name, key, *arguments[:-1])
-        self.limit_bytes({key} if is_added else set(), arguments[-1])
+        is_added = self.cache_add(name, key, *arguments[:-2])
+        self.limit_bytes({key} if is_added else set(), arguments[-2])
         return is_added
 
     def limit_bytes(self, written_keys: set[Any], bytes_max: int) -> None:
         self.limited_keys |= written_keys
         counted = [key for key in self.items if key in self.limited_keys]
-        sizes = {key: len(self.items[key]) + (len(key) if type(key) is str else 0) for key in counted}
+        sizes = {key: len(self.items[key]) for key in counted}
         for key in [key for key, size in sizes.items() if size > 4096][:-1]:
             left = sizes.values()
             if sum(left) > bytes_max and sum(size for size in left if size > 4096) > bytes_max // 4:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from dataclasses import make_dataclass
+from dataclasses import field, make_dataclass
 from typing import Any
 
 import pytest
 
 import geraft
 from geraft.calls.waiting_writes import end_waiting
+from geraft.errors import CommandFailed
 from geraft.frameworks.fills import FillingCache, begin_fills
 from geraft.objects.methods import command
 from geraft.structures import Cache, Structures
@@ -90,19 +91,19 @@ def test_items_that_were_written_without_a_limit_neither_count_nor_are_dropped(i
 
 def test_fill_that_comes_too_late_leaves_the_item_without_a_limit(store: Structures) -> None:
     store.cache("pages").set("A", PAGE)
-    store.cache_fill_limited("pages", [(key, PAGE, 0, 0) for key in "Aabc"], 0, 3, 20_000)
+    store.cache_fill_limited("pages", [(key, PAGE, 0, 0) for key in "Aabc"], 0, 3, 20_000, [10_000] * 4)
     assert keys_of(store.cache("pages")) == "Abc"
 
 
 def test_sizes_of_many_items_are_restored_as_they_were_when_the_snapshot_began() -> None:
     cluster, other = MemoryCluster(Structures), MemoryCluster(Structures)
     writes = [dict.fromkeys(range(start, start + 1500), bytes(5000)) for start in (0, 1000)]
-    cluster.object().cache_set_limited("pages", writes[0], 0, 0, 3, 10_000_000)
+    cluster.object().cache("pages", bytes_max=10_000_000).set_many(writes[0])
     complete = cluster.app.begin_snapshot()
-    cluster.object().cache_set_limited("pages", writes[1], 0, 0, 3, 10_000_000)
+    cluster.object().cache("pages", bytes_max=10_000_000).set_many(writes[1])
     other.app.restore(b"".join(complete()))
     other.app.feature_level_raised(7)
-    other.object().cache_set_limited("pages", writes[1], 0, 0, 3, 10_000_000)
+    other.object().cache("pages", bytes_max=10_000_000).set_many(writes[1])
     for one in (cluster, other):
         assert list(one.object().cache("pages").get_many(range(2500))) == list(range(500, 2500))
 
@@ -153,6 +154,10 @@ class Growing(Structures):
     def cache_pages(self) -> None:
         self.cache("pages", bytes_max=20_000).set_many(dict.fromkeys("abcd", PAGE))
 
+    @command
+    def cache_value(self, value: Any, bytes_max: int) -> None:
+        self.cache("pages", bytes_max=bytes_max).set("a", value)
+
 
 @pytest.mark.parametrize(("level", "kept"), [(6, "abcd"), (7, "cd")])
 def test_limit_within_a_command_follows_the_level_of_its_entry(level: int, kept: str) -> None:
@@ -174,11 +179,40 @@ def test_value_that_a_subclass_has_enlarged_counts_as_it_was_written(is_restored
     assert keys_of(pages) == "acd"
 
 
-def test_added_field_of_a_dataclass_does_not_change_the_size() -> None:
-    """During a deploy, nodes with the older and the newer class apply the same entries."""
-    older = geraft.register_type(make_dataclass("OlderPage", [("text", str)]))
-    newer = geraft.register_type(make_dataclass("NewerPage", [("text", str), ("language", str, "en")]))
-    assert item_bytes("a", older("x" * 5000)) == item_bytes("a", newer("x" * 5000)) > 5000
+DEPLOYED_FIELDS = {
+    "added field": lambda: [("language", str, "en"), ("title", str, "untitled" * 100)],
+    "added factory": lambda: [("language", str, "en"), ("tags", list, field(default_factory=lambda: ["news"] * 100))],
+    "changed default": lambda: [("language", str, "de")],
+}
+
+
+def register_page(*fields: Any) -> Any:
+    return geraft.register_type(make_dataclass("CachedPage", [("text", str), *fields]))
+
+
+@pytest.mark.parametrize("change", DEPLOYED_FIELDS)
+def test_node_with_a_changed_dataclass_drops_the_same_items(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = register_page(("language", str, "en"))("x" * 5000)
+    older, newer = MemoryCluster(Structures), MemoryCluster(Structures)
+    log, apply = [], older.apply
+    monkeypatch.setattr(older, "apply", lambda request, *_: log.append(request) or apply(request))
+    pages = older.object().cache("pages", bytes_max=3 * item_bytes("a", page))
+    pages.set_many(dict.fromkeys("abc", page))
+    pages.add("d", page)
+    register_page(*DEPLOYED_FIELDS[change]())
+    for request in log:
+        newer.apply(request)
+    assert keys_of(newer.object().cache("pages")) == keys_of(pages) == "bcd"
+
+
+def test_command_gets_a_refusal_for_a_dataclass_whose_size_each_node_would_measure() -> None:
+    store = MemoryCluster(Growing).object()
+    value = [(1, register_page()("text"))]
+    with pytest.raises(CommandFailed, match="can't store a dataclass in a cache with bytes_max"):
+        store.cache_value(value, 20_000)
+    assert len(store.cache("pages")) == 0
+    store.cache_value(value, 0)
+    assert store.cache("pages").get("a") == value
 
 
 @pytest.mark.parametrize("wrong", [-1, "1000", 1e6, None, True, 2**63])

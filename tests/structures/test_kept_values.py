@@ -230,12 +230,16 @@ def test_rule_37_interrupted_answer_leaves_no_item() -> None:
 
 LARGE = bytes(5000)
 OVERFLOWS = {
-    "set": [encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 12_000)],
-    "add": [encode("cache_add_limited", CACHE, "c", LARGE, 0, 0, 3, 12_000)],
-    "fill": [encode("cache_fill_limited", CACHE, [("c", LARGE, 0, 0)], 0, 3, 12_000)],
+    "set": [encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 12_000, [5001])],
+    "add": [encode("cache_add_limited", CACHE, "c", LARGE, 0, 0, 3, 12_000, [5001])],
+    "fill": [encode("cache_fill_limited", CACHE, [("c", LARGE, 0, 0)], 0, 3, 12_000, [5001])],
     "set with a higher limit": [
-        encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 100_000),
-        encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 12_000),
+        encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 100_000, [5001]),
+        encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 12_000, [2]),
+    ],
+    "set beside a refused size": [
+        encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 12_000, [5001]),
+        encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 12_000, [-5001]),
     ],
 }
 
@@ -243,7 +247,7 @@ OVERFLOWS = {
 def worker_with_large_items() -> LeaseHolder:
     """Return a model whose worker keeps "a", the older one of two large items. The cache has 10,004 bytes."""
     model = LeaseHolder()
-    model.write("cache_set_limited", {"a": LARGE, "b": LARGE, "n": 1}, 0, 0, 3, 12_000)
+    model.write("cache_set_limited", {"a": LARGE, "b": LARGE, "n": 1}, 0, 0, 3, 12_000, [5001, 5001, 2])
     assert model.get("a") == {"a": LARGE}
     return model
 
@@ -259,9 +263,9 @@ def test_rule_37_large_item_is_dropped_by_a_pending_write_of_another_key() -> No
 
 def test_read_passes_a_pending_write_that_fits_into_the_limit_in_bytes() -> None:
     model = worker_with_large_items()
-    model.append(encode("cache_set_limited", CACHE, {"c": bytes(1000)}, 0, 0, 3, 12_000))
+    model.append(encode("cache_set_limited", CACHE, {"c": bytes(1000)}, 0, 0, 3, 12_000, [1001]))
     assert model.read_past(encode("cache_get", CACHE, ["a"])) is not None
-    model.append(encode("cache_set_limited", CACHE, ["wrong"], 0, 0, 3, 12_000))
+    model.append(encode("cache_set_limited", CACHE, {"c": 1}, 0, 0, 3, 12_000, ["wrong"]))
     assert model.read_past(encode("cache_get", CACHE, ["a"])) is None
 
 
@@ -303,7 +307,7 @@ def any_cache_command(chance: Random, name: str) -> bytes:
     value = chance.choice((chance.random(), [chance.random()]))
     calls = [
         *[("cache_set", name, dict.fromkeys(chance.sample(KEYS, 2), value), seconds, *limits)] * 8,
-        *[("cache_set_limited", name, {key: bytes(chance.randrange(3000, 7000))}, seconds, *limits, 12_000)] * 3,
+        *[("cache_set_limited", name, {key: value}, seconds, *limits, 12_000, [chance.randrange(3000, 7000)])] * 3,
         ("cache_add", name, key, 1, seconds, *limits),
         ("cache_increase", name, key, 1),
         ("cache_expire", name, key, seconds),

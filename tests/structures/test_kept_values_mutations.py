@@ -27,8 +27,15 @@ MUTATIONS = (
     Mutation("keys of passed entries stay", CACHES, "+= pending_changes.written_keys(name)", "+= []", CHANGE),
     Mutation("a write of the key is passed", PENDING, " or not writes.keys.isdisjoint(keys)", "", CHANGE),
     Mutation("a cull is passed", PENDING, "> self.maxsize", "> self.maxsize + 1", CHANGE),
-    Mutation("an overflow in bytes is passed", PENDING, "self.bytes_max == math.inf", "True", OVERFLOW),
-    Mutation("pending items have no size", PENDING, "(self._stored_items(), ", "((), ", OVERFLOW),
+    Mutation(
+        "an overflow in bytes is passed",
+        PENDING,
+        "return isinstance(held, CacheState) and",
+        "return False and",
+        OVERFLOW,
+    ),
+    Mutation("pending items have no size", PENDING, "+= sum(sizes)", "+= 0", OVERFLOW),
+    Mutation("a refused size counts", PENDING, " and are_sizes(sizes)", "", OVERFLOW),
     Mutation("an unlisted command is passed", PENDING, "self._changed_names.add(name)", "pass", ANY_QUERY),
     Mutation(
         "a user's command is passed",

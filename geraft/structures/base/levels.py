@@ -90,9 +90,9 @@ INTRODUCED: dict[int, dict[str, str]] = {
         "cache_fill": "name fills maxsize cull_frequency",
     },
     7: {
-        "cache_add_limited": "name key value seconds maxsize cull_frequency bytes_max",
-        "cache_fill_limited": "name fills maxsize cull_frequency bytes_max",
-        "cache_set_limited": "name items seconds maxsize cull_frequency bytes_max",
+        "cache_add_limited": "name key value seconds maxsize cull_frequency bytes_max sizes",
+        "cache_fill_limited": "name fills maxsize cull_frequency bytes_max sizes",
+        "cache_set_limited": "name items seconds maxsize cull_frequency bytes_max sizes",
         "claims_renew_in_groups": "claims groups",
         "dicts_change_and_expire": "guards changes expiries",
     },

@@ -2,15 +2,21 @@
 
 The limit counts and drops only the items that were written with such a limit. Several programs may share one cache, and
 the default limit of one of them must not drop the items of another that has no limit.
+
+The writer measures each item, and its command carries the sizes. A node can't measure them, because it decodes a
+dataclass with its own version of the class, and nodes with different versions must drop the same items.
 """
 
 from __future__ import annotations
 
-from itertools import islice
+from collections.abc import Mapping
+from itertools import islice, starmap
 from typing import Any
 
-from geraft.objects.default_hash import pack_comparably
-from geraft.objects.values import Unserializable
+from geraft.errors import ArgumentRefused
+from geraft.objects.hashed_schemas import recording_schemas
+from geraft.objects.replicated import ReplicatedObject
+from geraft.objects.values import Unserializable, pack
 from geraft.replicated.layered_dict import seeded
 
 BYTE_LIMIT_LEVEL = 7
@@ -24,17 +30,35 @@ LARGE_SHARE_DIVISOR = 4
 def item_bytes(key: Any, value: Any) -> int:
     """Return the size of an item: the length of a text or bytes key, plus the size of the serialised value.
 
-    Other keys do not count, because equal keys such as 1 and 1.0 must have the same size. Neither do the fields of a
-    dataclass that have their defaults, because a node with an older class lacks them. Nodes drop items by this size, so
-    a change of it needs a new feature level.
+    A command of a subclass calls this on each node, so a change of the result needs a new feature level.
     """
     key_bytes = len(key) if isinstance(key, (str, bytes)) else 0
     if type(value) is bytes:
         return key_bytes + len(value)
     try:
-        return key_bytes + len(pack_comparably(value))
-    except (Unserializable, ValueError, TypeError, OverflowError):  # a command of a subclass may still change it
+        return key_bytes + len(pack(value))
+    except Unserializable:  # the call reports it, unless a command of a subclass still changes the value
         return key_bytes
+
+
+def measure_items(store: ReplicatedObject, items: Mapping[Any, Any]) -> list[int]:
+    """Return the sizes for a write of these items. Within a command, a dataclass raises ArgumentRefused."""
+    if store._geraft_link_or_none() is not None or not store.context._on_node:
+        return list(starmap(item_bytes, items.items()))
+    schemas: set[str] = set()
+    with recording_schemas(schemas):
+        sizes = list(starmap(item_bytes, items.items()))
+    if schemas:
+        raise ArgumentRefused(
+            "a command can't store a dataclass in a cache with bytes_max, because its size differs between nodes during"
+            " a deploy that changes its class: store plain values, or limit the cache with maxsize alone"
+        )
+    return sizes
+
+
+def are_sizes(sizes: Any) -> bool:
+    """Return whether this argument of a command is a list of sizes."""
+    return type(sizes) in (list, tuple) and all(type(size) is int and size >= 0 for size in sizes)
 
 
 class SizeTotals:

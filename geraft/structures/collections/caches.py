@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
-from itertools import starmap
 from typing import Any, Generic, TypeVar
 
 from geraft.common.time_limits import time_limits
@@ -19,7 +18,7 @@ from geraft.structures.base.handle import StructureHandle, call_store, checked_k
 from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.structures.collections.cache_answer import CHANGED_CHARACTERS_MAX, CacheAnswer
-from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL, SizeTotals, item_bytes
+from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL, SizeTotals, are_sizes, measure_items
 from geraft.structures.collections.dict_state import (
     DictState,
     add_numbers,
@@ -97,30 +96,27 @@ class CacheState(DictState):
         if self.sizes is not None and key in self.sizes:
             self._totals.remove(key, self.sizes.pop(key))
 
-    def limit_bytes(self, written_keys: Iterable[Any], bytes_max: int) -> None:
-        """Count the items of these keys from now on. Then drop the oldest large items until the counted items have at
-        most bytes_max bytes, or the large ones have a quarter of that.
+    def limit_bytes(self, written: Iterable[tuple[Any, int]], bytes_max: int) -> None:
+        """Count the items with these keys and sizes from now on. Then drop the oldest large items until the counted
+        items have at most bytes_max bytes, or the large ones have a quarter of that.
 
         The newest large item stays, because its writer may keep it as its own last write (docs/hazards.md).
         """
         if self.sizes is None:
             self.sizes = {}
-        for key in written_keys:
+        for key, size_bytes in written:
             if key in self.items and key not in self.sizes and equals_its_copy(key):
                 if type(key) is not str:
                     self.seed("sizes", key)
-                size_bytes = self.sizes[key] = item_bytes(key, self.items[key])
+                self.sizes[key] = size_bytes
                 self._totals.add(key, size_bytes)
         if self._totals.total_bytes > bytes_max:
             for key in self._totals.oldest_large(bytes_max):
                 self.remove(key)
 
-    def may_exceed(self, added: Iterable[tuple[Any, Any]], bytes_max: float) -> bool:
-        """Return False only if limit_bytes() drops none of the present items after writes of these keys and values.
-
-        This method changes nothing, so a query may call it.
-        """
-        return bool(self._totals.large) and self._totals.total_bytes + sum(starmap(item_bytes, added)) > bytes_max
+    def may_exceed(self, added_bytes: int, bytes_max: float) -> bool:
+        """Return False only if limit_bytes() drops none of the present items after writes of this total size."""
+        return bool(self._totals.large) and self._totals.total_bytes + added_bytes > bytes_max
 
     def make_room(self, maxsize: int, cull_frequency: int) -> None:
         """Drop the oldest items if the cache has maxsize items.
@@ -182,38 +178,62 @@ class CacheCommands(StructureState):
 
     @command
     def cache_set_limited(
-        self, name: str, items: dict[Any, Any], seconds: float, maxsize: int, cull_frequency: int, bytes_max: int
+        self,
+        name: str,
+        items: dict[Any, Any],
+        seconds: float,
+        maxsize: int,
+        cull_frequency: int,
+        bytes_max: int,
+        sizes: list[int],
     ) -> None:
-        """Like cache_set, but then keep the items that were written with a limit within bytes_max bytes."""
-        _check_bytes_max(bytes_max)
+        """Like cache_set, but then keep the items that were written with a limit within bytes_max bytes.
+
+        sizes: the size of each item, as the caller has measured it.
+        """
+        _check_sizes(bytes_max, sizes, len(items))
         type(self).cache_set.run(self, name, items, seconds, maxsize, cull_frequency)
-        self._geraft_limit_bytes(name, items, bytes_max)
+        self._geraft_limit_bytes(name, zip(items, sizes, strict=True), bytes_max)
 
     @command
     def cache_add_limited(
-        self, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int, bytes_max: int
+        self,
+        name: str,
+        key: Any,
+        value: Any,
+        seconds: float,
+        maxsize: int,
+        cull_frequency: int,
+        bytes_max: int,
+        sizes: list[int],
     ) -> bool:
         """Like cache_add, with the limit of cache_set_limited."""
-        _check_bytes_max(bytes_max)
+        _check_sizes(bytes_max, sizes, 1)
         is_added = type(self).cache_add.run(self, name, key, value, seconds, maxsize, cull_frequency)
-        self._geraft_limit_bytes(name, [key] if is_added else [], bytes_max)
+        self._geraft_limit_bytes(name, [(key, sizes[0])] if is_added else [], bytes_max)
         return is_added
 
     @command
     def cache_fill_limited(
-        self, name: str, fills: list[tuple[str, Any, float, int]], maxsize: int, cull_frequency: int, bytes_max: int
+        self,
+        name: str,
+        fills: list[tuple[str, Any, float, int]],
+        maxsize: int,
+        cull_frequency: int,
+        bytes_max: int,
+        sizes: list[int],
     ) -> None:
         """Like cache_fill, with the limit of cache_set_limited."""
-        _check_bytes_max(bytes_max)
+        _check_sizes(bytes_max, sizes, len(fills))
         present = self._find(CacheState, name) or ()
-        missing_keys = [key for key, _, _, _ in fills if key not in present]
+        missing = [(fill[0], size) for fill, size in zip(fills, sizes, strict=True) if fill[0] not in present]
         type(self).cache_fill.run(self, name, fills, maxsize, cull_frequency)
-        self._geraft_limit_bytes(name, missing_keys, bytes_max)
+        self._geraft_limit_bytes(name, missing, bytes_max)
 
-    def _geraft_limit_bytes(self, name: str, written_keys: Iterable[Any], bytes_max: int) -> None:
+    def _geraft_limit_bytes(self, name: str, written: Iterable[tuple[Any, int]], bytes_max: int) -> None:
         """Apply a limit in bytes after a write; 0 means no limit."""
         if bytes_max and (held := self._find(CacheState, name)) is not None:
-            held.limit_bytes(written_keys, bytes_max)
+            held.limit_bytes(written, bytes_max)
 
     def _put(
         self, held: CacheState, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int
@@ -372,9 +392,11 @@ def _check_limits(maxsize: int, cull_frequency: int) -> None:
         raise Refused(f"maxsize and cull_frequency must be 0 or more, not {given}")
 
 
-def _check_bytes_max(bytes_max: int) -> None:
+def _check_sizes(bytes_max: int, sizes: list[int], item_count: int) -> None:
     if type(bytes_max) is not int or bytes_max < 0:
         raise Refused(f"bytes_max must be 0 or more, not {describe_argument(bytes_max)}")
+    if not are_sizes(sizes) or len(sizes) != item_count:
+        raise Refused(f"sizes must have a number of 0 or more for each item, not {describe_argument(sizes)}")
 
 
 class Cache(StructureHandle[CacheCommands], Generic[V]):
@@ -390,7 +412,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     `bytes_max` limits the total size of the keys and serialised values; 0 means no limit. A write that exceeds it drops
     the oldest items of more than 4 KiB, except for the newest of these. Together they may always take a quarter of
     the limit. Only `maxsize` drops smaller items. The limit in bytes counts and drops only the items that were written
-    with such a limit, from feature level 7 on. An item counts with the size that it had when it was written.
+    with such a limit, from feature level 7 on. An item counts with the size that it had when it was written. A command
+    of your subclass can't write a dataclass with this limit, and gets ArgumentRefused.
 
     A write applies the limits of the Cache object on which you call it, so pass the same limits in all processes.
     Reading an item does not extend its life.
@@ -454,9 +477,10 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
 
     def set_many(self, items: Mapping[Any, V], *, ttl_seconds: float | None = None) -> None:
         """Set all the keys atomically; they expire after ttl_seconds."""
-        arguments = self.name, dict(items), checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
+        items = dict(items)
+        arguments = self.name, items, checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
         if self.bytes_max and has_level(self.store, BYTE_LIMIT_LEVEL):
-            call_store(self.store.cache_set_limited, *arguments, self.bytes_max)
+            call_store(self.store.cache_set_limited, *arguments, self.bytes_max, measure_items(self.store, items))
         else:
             call_store(self.store.cache_set, *arguments)
 
@@ -464,7 +488,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         """Set the key only if it is missing; return whether it was set."""
         arguments = self.name, checked_key(key), value, checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
         if self.bytes_max and has_level(self.store, BYTE_LIMIT_LEVEL):
-            return call_store(self.store.cache_add_limited, *arguments, self.bytes_max)
+            sizes = measure_items(self.store, {key: value})
+            return call_store(self.store.cache_add_limited, *arguments, self.bytes_max, sizes)
         return call_store(self.store.cache_add, *arguments)
 
     def incr(self, key: Any, amount: Any = 1) -> V:

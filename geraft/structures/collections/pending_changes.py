@@ -6,7 +6,7 @@ Whatever the tables of this module do not list is a conflict (docs/hazards.md, r
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, cast
 
@@ -14,6 +14,7 @@ from geraft.app import LogTime
 from geraft.objects.methods import Method
 from geraft.structures.base.own_code import is_built_in
 from geraft.structures.base.state import StructureState
+from geraft.structures.collections.cache_sizes import are_sizes
 from geraft.structures.collections.caches import CacheState
 from geraft.structures.collections.dict_state import DictState
 
@@ -69,26 +70,14 @@ class KeyWrites:
         """The lowest limit on items among the writes."""
         self.bytes_max = math.inf
         """The lowest limit in bytes among the writes."""
-        self.calls: list[Mapping[str, Any]] = []
-        """The arguments of each write, by name."""
+        self.added_bytes = 0
+        """The total size of the items that are written with a limit in bytes."""
 
     def may_overflow(self, held: DictState) -> bool:
         """Return False only if the writes make the structure drop none of its items."""
         if len(held.items) + len(self.keys) > self.maxsize:
             return True
-        if self.bytes_max == math.inf or not isinstance(held, CacheState):
-            return False
-        try:
-            return held.may_exceed(self._stored_items(), self.bytes_max)
-        except (LookupError, TypeError, AttributeError):  # the arguments have not been checked yet
-            return True
-
-    def _stored_items(self) -> Iterator[tuple[Any, Any]]:
-        for given in self.calls:
-            if "value" in given:
-                yield given["key"], given["value"]
-            yield from given.get("items", {}).items()
-            yield from ((fill[0], fill[1]) for fill in given.get("fills", ()))
+        return isinstance(held, CacheState) and held.may_exceed(self.added_bytes, self.bytes_max)
 
 
 class PendingChanges:
@@ -107,15 +96,16 @@ class PendingChanges:
         """Add a call that accesses the named structure."""
         given = dict(zip(method.parameters, arguments, strict=False))
         kind, keys = _keys_of(WRITTEN_KEYS, method, given)
-        maxsize, bytes_max = given.get("maxsize", 0), given.get("bytes_max", 0)
+        maxsize, bytes_max, sizes = given.get("maxsize", 0), given.get("bytes_max", 0), given.get("sizes", ())
+        has_valid_limits = type(maxsize) is int and type(bytes_max) is int and are_sizes(sizes)
         writes = self._writes.setdefault(name, KeyWrites(kind))
-        if not kind or kind != writes.kind or type(maxsize) is not int or type(bytes_max) is not int:
+        if not kind or kind != writes.kind or not has_valid_limits:
             self._changed_names.add(name)
             return
         writes.keys.update(keys)
         writes.maxsize = min(writes.maxsize, maxsize or math.inf)
         writes.bytes_max = min(writes.bytes_max, bytes_max or math.inf)
-        writes.calls.append(given)
+        writes.added_bytes += sum(sizes)
 
     def written_keys(self, name: str) -> set[Any]:
         """Return the keys that the calls may write in a structure whose query has passed them."""
