@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timezone
 from io import BytesIO
@@ -51,19 +51,22 @@ class EncodedPiece(NamedTuple):
     source: Any = None
 
 
-class SharedPart(Protocol):
-    """A part of a snapshot that is not encoded yet. It refers to stored values, which no command changes in place."""
+class SharedRecord(NamedTuple):
+    """Items of a dict or list as references to the stored values, which no command changes in place.
 
-    batches: Sequence[Sequence[Any]]
-    """The keys and values, in groups of some hundred."""
+    new_type: the type of the container that begins with these items; None if they are added to an earlier record.
+    items: in a dict, keys and values alternate. The garbage collector skips a tuple of plain values.
+    size_bytes: the estimated size of the text and bytes among the items.
+    """
+
+    attribute: str
+    new_type: type[Any] | None
+    items: tuple[Any, ...]
     size_bytes: int
-    """The estimated size of the text and bytes among them."""
 
-    def records(self) -> Iterator[list[Any]]:
-        """Yield records that restore the part with these very values."""
 
-    def encode(self) -> Iterator[EncodedPiece]:
-        """Yield the part's pieces of a snapshot. Raises Unserializable."""
+SnapshotPart = bytes | EncodedPiece | SharedRecord
+"""An EncodedPiece belongs to a snapshot, a SharedRecord to the copy of the undo log, and bytes belong to both."""
 
 
 class GradualSnapshot(Protocol):
@@ -75,8 +78,11 @@ class GradualSnapshot(Protocol):
         guard: the lock that commands run under.
         """
 
-    def parts(self, guard: AbstractContextManager[Any]) -> Iterator[bytes | SharedPart]:
-        """Like pieces, but leave stored values unencoded where possible. The parts stay valid after end()."""
+    def parts(self, guard: AbstractContextManager[Any], *, encodes: bool) -> Iterator[SnapshotPart]:
+        """Like pieces, but also refer to the stored values where possible. The parts stay valid after end().
+
+        encodes: whether the parts of a snapshot are needed, and not only those of the copy.
+        """
 
     def end(self) -> None:
         """Mark the snapshot as completely read. Like merge, it must be called between two commands."""

@@ -18,7 +18,7 @@ MAX = 20
 def _small_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("geraft.replicated.layered_dict.UNSEEDED_MAX", MAX)
     monkeypatch.setattr("geraft.structures.base.snapshots.ITEMS", MAX)
-    monkeypatch.setattr("geraft.structures.base.snapshots.ITEMS_AT_ONCE", MAX)
+    monkeypatch.setattr("geraft.structures.base.snapshot_items.ITEMS_AT_ONCE", MAX)
 
 
 def plain_dicts_of_numbers(app: ObjectApp) -> Iterator[str]:

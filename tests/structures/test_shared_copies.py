@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from io import BytesIO
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 from structure_models import Model
@@ -21,7 +21,7 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.state_machine import copier
 from geraft.objects.values import pack, unpack_stream
 from geraft.structures import Structures
-from geraft.structures.base import snapshots
+from geraft.structures.base import snapshot_items
 from geraft.testing.memory import MemoryCluster
 
 pytestmark = pytest.mark.slow
@@ -140,7 +140,7 @@ def test_restored_snapshot_is_freed_after_a_few_commands() -> None:
 def test_rule_51_built_in_commands_leave_the_shared_values_unchanged(
     model: type[Model], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "SHARED_BYTES_MIN", 0)
+    monkeypatch.setattr(snapshot_items, "SHARED_BYTES_MIN", 0)
     monkeypatch.setattr(copier.StateCopier, "renew_copy", lambda self: None)
     rng = random.Random(model.__name__)
     cluster = MemoryCluster(Structures)
@@ -234,14 +234,14 @@ def test_state_of_many_small_numbers_still_counts_as_small() -> None:
 def test_values_without_long_texts_are_encoded_once(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = MemoryCluster(Structures)
     cluster.object().dict("d").update(dict.fromkeys(range(100), value))
-    monkeypatch.setattr("geraft.objects.state_machine.shared_copy.pack", Mock(side_effect=AssertionError))
+    monkeypatch.setattr("geraft.objects.state_machine.snapshot_pieces.pack", Mock(side_effect=AssertionError))
     assert b"".join(cluster.app.begin_snapshot()()) == state_of(cluster)
 
 
 def test_large_values_after_many_small_ones_are_encoded_in_small_pieces() -> None:
     cluster = MemoryCluster(Structures)
     cluster.object().list("l").extend([*range(300), *map(page, range(PAGES))])
-    assert max(map(len, cluster.app.begin_snapshot()())) < 2 * snapshots.PIECE_BYTES_MAX
+    assert max(map(len, cluster.app.begin_snapshot()())) < 2 * snapshot_items.PIECE_BYTES_MAX
 
 
 @pytest.mark.parametrize("count", [1, 16, 17, 40])
@@ -264,3 +264,23 @@ def test_large_values_are_encoded_one_at_a_time_into_the_same_bytes(count: int) 
     rest = count - 16
     added = [("add", 32), *[("add", 2)] * rest, ("set", 0), ("add", 16), *[("add", 1)] * rest]
     assert lengths == (added if rest > 0 else [("set", count)])
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+@pytest.mark.parametrize("name", ["d", "q"])
+def test_snapshot_discards_the_updated_hash_only_after_a_change_outside_of_commands(
+    name: str, is_changed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = MemoryCluster(Structures)
+    cluster.app.state_hash(0, True)
+    cluster.object().dict("d").update(
+        {key: [0] for number in range(300) for key in (number, number + 0.5, f"{number}")}
+    )
+    cluster.object().queue_put("q", [[number] for number in range(300)])
+    cluster.app.state_hash(0, False)
+    held = cluster.app._live.state._held[name]
+    if is_changed:
+        getattr(held, held.items_attribute)[200][0] = 7
+    monkeypatch.setattr(Structures, "_reset_item_hashes", reset := Mock())
+    renew_copy(cluster)
+    assert reset.call_args_list == ([call(name)] if is_changed else [])

@@ -19,7 +19,7 @@ from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
 from geraft.runtime.extension import extension_of
 from geraft.structures import Structures
-from geraft.structures.base import snapshots
+from geraft.structures.base import snapshot_items, snapshots
 from geraft.testing.memory import MemoryCluster
 
 pytestmark = pytest.mark.slow
@@ -32,8 +32,8 @@ def between_steps(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Callable[[],
     monkeypatch.setattr(BackgroundWork, "pause_if_due", lambda self: [one() for one in run])
     for module in ("geraft.structures.base.snapshots", "geraft.objects.snapshots"):
         monkeypatch.setattr(f"{module}.ITEMS", 2)
-    monkeypatch.setattr(snapshots, "ITEMS_AT_ONCE", 2)
-    monkeypatch.setattr(snapshots, "ITEMS_FIRST", 1)
+    monkeypatch.setattr(snapshot_items, "ITEMS_AT_ONCE", 2)
+    monkeypatch.setattr(snapshot_items, "ITEMS_FIRST", 1)
     monkeypatch.setattr(snapshots, "STEP_SECONDS", 0.0)
     monkeypatch.setattr(copier, "CHANGES_AT_ONCE", 2)
     monkeypatch.setattr("geraft.replicated.layered_dict.UNSEEDED_MAX", 2)

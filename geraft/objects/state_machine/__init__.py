@@ -2,13 +2,14 @@
 
 Each module uses only those above it:
 
-live_object   LiveObject: the present instance of the class, and the lock that guards it
-failures      which exceptions of a method fail its call, and how they are described
-method_table  MethodTable: finds the method that an encoded call refers to
-dispatcher    Dispatcher: decodes and runs commands, batches and queries
-shared_copy   SharedCopy: a copy of the state that refers to the stored values
-undo_log      UndoLog: a copy of the state and the steps since, from which a failed call is undone
-copier        StateCopier: makes snapshots, and renews the copy of the undo log
-own_hash      OwnHash: calls the state_hash method of the class
-user_class    UserClassChecks: what a node does with a class that a user may edit between two starts
+live_object      LiveObject: the present instance of the class, and the lock that guards it
+failures         which exceptions of a method fail its call, and how they are described
+method_table     MethodTable: finds the method that an encoded call refers to
+dispatcher       Dispatcher: decodes and runs commands, batches and queries
+shared_copy      SharedCopy: a copy of the state that refers to the stored values
+snapshot_pieces  SnapshotPieces: holds a snapshot until it is stored
+undo_log         UndoLog: a copy of the state and the steps since, from which a failed call is undone
+copier           StateCopier: makes snapshots, and renews the copy of the undo log
+own_hash         OwnHash: calls the state_hash method of the class
+user_class       UserClassChecks: what a node does with a class that a user may edit between two starts
 """

@@ -18,7 +18,8 @@ from geraft.objects.declared_variables import VariablesCopy
 from geraft.objects.exact_copy import ExactCopy
 from geraft.objects.snapshots import GradualSnapshot, check_round_trip, check_unshared, encode_context, own_record_head
 from geraft.objects.state_machine.live_object import LiveObject
-from geraft.objects.state_machine.shared_copy import Part, SharedCopy, encode_parts
+from geraft.objects.state_machine.shared_copy import SharedCopy
+from geraft.objects.state_machine.snapshot_pieces import SnapshotPieces
 from geraft.objects.state_machine.undo_log import Copy, Step, UndoLog
 from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork
 from geraft.threads.signal_handlers import raised_by_signal_handler
@@ -65,7 +66,6 @@ class GradualCopy:
         self.level = level
         self.since_bytes = since_bytes
         self.context = context
-        self.parts: list[Part] = []
 
 
 class StateCopier:
@@ -133,9 +133,9 @@ class StateCopier:
             return None
 
         def complete() -> Iterator[bytes]:
-            work = BackgroundWork()
+            work, pieces = BackgroundWork(), SnapshotPieces()
             try:
-                for _ in self._make_copy(copying, self._live.lock):
+                for _ in self._make_copy(copying, self._live.lock, pieces):
                     work.pause_if_due()
             except BaseException:
                 with self._live.lock:
@@ -143,7 +143,7 @@ class StateCopier:
                     if self._copy_in_progress() is copying:
                         self._copying = None
                 raise
-            return encode_parts(copying.context, copying.parts)
+            return pieces.take(copying.context)
 
         return complete
 
@@ -205,7 +205,7 @@ class StateCopier:
             check_round_trip(self._live.state)
             if self._live.variables:
                 self._live.variables.encode_values()
-        return None if copying is None else self._make_copy(copying, contextlib.nullcontext())
+        return None if copying is None else self._make_copy(copying, contextlib.nullcontext(), None)
 
     def _schedule_next_copy(self, copy: Copy, since_bytes: int) -> None:
         """Set when the next copy is due. since_bytes: the size of the commands that this copy has replaced."""
@@ -252,27 +252,32 @@ class StateCopier:
         self._undo.begin_gradual_copy()
         return copying
 
-    def _make_copy(self, copying: GradualCopy, guard: AbstractContextManager[Any]) -> Iterator[None]:
+    def _make_copy(
+        self, copying: GradualCopy, guard: AbstractContextManager[Any], pieces: SnapshotPieces | None
+    ) -> Iterator[None]:
         """Complete a copy of the state in steps of about a millisecond, yielding between the steps.
 
         guard: the lock that commands run under, or a null context if the caller already holds that lock.
+        pieces: an object that gets the state as a snapshot; None if only the copy is needed.
         """
         snapshot = copying.snapshot
         copy: Copy
         # A small state is encoded, as a SharedCopy only estimates the size on which is_state_small depends.
         if self._live.state._geraft_restores_records() and not self.is_state_small:
             copy = SharedCopy(copying.context)
-            for part in snapshot.parts(guard):
+            for part in snapshot.parts(guard, encodes=pieces is not None):
                 copy.add(part)
+                if pieces is not None:
+                    pieces.add(part)
                 yield
-            copying.parts += copy.parts
         else:
             encoded = []
             for piece in snapshot.pieces(guard):
                 encoded.append(piece)
+                if pieces is not None:
+                    pieces.add(piece)
                 yield
             copy = [copying.context, own_record_head(sum(map(len, encoded))), *encoded]
-            copying.parts += encoded
         replaced: list[Step] = []
         replaced_copy = None
         with guard:

@@ -2,6 +2,7 @@
 
 state            StructureState: names, deadlines and state hash on the nodes
 snapshots        the state after one entry, encoded while later commands change it
+snapshot_items   the records of a large dict or list, for a snapshot and for the copy of the undo log
 value_sizes      quick looks at many stored values: their size, and whether they can change
 argument_checks  checks of the arguments of commands before a command runs
 levels           the feature level that introduced each command and parameter

@@ -9,7 +9,8 @@ from datetime import UTC, datetime, time
 from decimal import Decimal
 from itertools import islice
 from typing import Any, NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from geraft.objects.hashed_schemas import note_dataclass
 from geraft.objects.values import pack
@@ -49,6 +50,16 @@ def make_item_hash(
         return checksum * checksum + 1  # mix_checksum, inlined
 
     return hash_of
+
+
+def hash_items(items: list[Any], pack: Callable[[Any], bytes], part: Callable[[Any], Any] | None) -> int:
+    """Return the sum of the hashes that make_item_hash gives for these alternating keys and values, in less time."""
+    values = items[1::2] if part is None else map(part, items[1::2])
+    checksums = [
+        crc32(pack([key if type(key) is str else _as_key(key), value]))
+        for key, value in zip(items[::2], values, strict=True)
+    ]
+    return sum([checksum * checksum for checksum in checksums]) + len(checksums)  # mix_checksum, inlined
 
 
 def hash_structure(kind: str, name: str, parts: dict[str, Any], items: int) -> int:

@@ -6,52 +6,30 @@ it copies the small ones, and freezes a large dict or list. Commands then write 
 
 Until the snapshot ends, the values in a dict or list must not be changed in place, only replaced. User code gets copies
 of the values in that time.
-
-The built-in commands never change a stored value in place, so the copy for an undo keeps references to the values
-instead of their encoding (SharedItems). The commands of a subclass may change lists and other mutable values in place.
-If a class has such commands, the copy therefore encodes each dict or list that holds a mutable value.
 """
 
 from __future__ import annotations
 
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from itertools import chain, islice
+from functools import partial
 from operator import itemgetter
 from typing import Any, ClassVar, NamedTuple, Protocol
 
-from msgpack import Packer
-
-from geraft.objects.snapshots import ADD, ITEMS, SET, EncodedPiece, SharedPart, pieces_of
+from geraft.objects.snapshots import ITEMS, EncodedPiece, SnapshotPart, pieces_of
 from geraft.objects.values import new_packer, pack
 from geraft.replicated.background_work import STEP_SECONDS
 from geraft.replicated.layered_dict import LayeredDict
 from geraft.replicated.seeded_dict import SeededDict
 from geraft.replicated.state_hash import IncrementalStateHash
-from geraft.structures.base.hashes import make_item_hash
-from geraft.structures.base.value_sizes import are_immutable, estimate_text_bytes, has_parts, text_bytes
+from geraft.structures.base.hashes import hash_items, make_item_hash
+from geraft.structures.base.snapshot_items import SnapshotItems, is_large
 
 FORMAT = 1
 BEGIN = "begin"
 """The snapshot record with which a structure begins."""
-PIECE_BYTES = 64 * 1024
-"""Approximate size in bytes of one encoded piece of a snapshot, if the piece holds many items."""
-ITEMS_AT_ONCE = 250
-"""Maximum number of items in one encoded piece of a snapshot. Encoding and hashing more items would take over a
-millisecond."""
-ITEMS_FIRST = 16
-"""Number of items in the first encoded piece of an attribute. That piece is used to estimate the size of the items."""
-PIECE_BYTES_MAX = 1024 * 1024
-"""Size of the text and bytes in a record, above which each of its keys and values is encoded in its own piece."""
-SMALL_VALUE_BYTES = 128
-"""Maximum average size of the Python objects in a piece that a snapshot keeps in memory until it is stored.
-
-Such a piece is small beside these objects. Other pieces are encoded twice instead, which mostly copies long texts.
-"""
-SHARED_BYTES_MIN = 4096
-"""Size of the text and bytes from which a dict or list is shared although it has no more than ITEMS_FIRST items."""
 DICTS = (dict, SeededDict)
 
 
@@ -158,65 +136,6 @@ class KeptStructure(NamedTuple):
     hash_of_items: Callable[[Callable[[Hashable], int]], int] | None
 
 
-class SharedItems:
-    """The items of a dict or list in a structure, as references. It is a SharedPart.
-
-    kind: dict or list. In the batches of a dict, keys and values alternate.
-    """
-
-    def __init__(self, attribute: str, kind: type[Any], batches: Sequence[Sequence[Any]], size_bytes: int) -> None:
-        self._attribute = attribute
-        self._kind = kind
-        self.batches = batches
-        self.size_bytes = size_bytes
-
-    def records(self) -> Iterator[list[Any]]:
-        yield [SET, self._attribute, self._kind()]
-        for batch in self.batches:
-            yield [ADD, self._attribute, batch]
-
-    def encode(self) -> Iterator[EncodedPiece]:
-        width = 1 if self._kind is list else 2
-        if (count := sum(map(len, self.batches)) // width) <= ITEMS_FIRST:
-            header = Packer().pack_array_header if self._kind is list else Packer().pack_map_header
-            yield from self._encode_one_by_one(SET, header(count), chain.from_iterable(self.batches))
-            return
-        yield EncodedPiece(pack([SET, self._attribute, self._kind()]))
-        batches, length = iter(self.batches), width * ITEMS_FIRST
-        waiting: list[Any] = []
-        while True:
-            if len(waiting) < length:
-                waiting += next(batches, ())
-            if not waiting:
-                return
-            items = waiting[:length]
-            del waiting[:length]
-            record_bytes = 0
-            for piece in self._encode_added(items):
-                record_bytes += len(piece.encoded)
-                yield piece
-            length = width * max(min(length // width * PIECE_BYTES // record_bytes, ITEMS_AT_ONCE), 1)
-
-    def _encode_added(self, items: list[Any]) -> Iterator[EncodedPiece]:
-        if self.size_bytes > PIECE_BYTES_MAX and estimate_text_bytes(items) > PIECE_BYTES_MAX:
-            yield from self._encode_one_by_one(ADD, Packer().pack_array_header(len(items)), items)
-        else:
-            record = [ADD, self._attribute, items]
-            yield _piece_of(pack(record), record, items)
-
-    def _encode_one_by_one(self, kind: str, header: bytes, items: Iterable[Any]) -> Iterator[EncodedPiece]:
-        """Yield one record in a piece for each key and value. header: the MessagePack header of their container."""
-        yield EncodedPiece(pack([kind, self._attribute, None])[:-1] + header)
-        for item in items:
-            encoded = pack([[item]])[2:]  # the record and the container count towards the limit of nesting
-            yield _piece_of(encoded, item, [item])
-
-
-def _piece_of(encoded: bytes, source: Any, values: list[Any]) -> EncodedPiece:
-    """Return the piece that encodes these values. It has its source only if they consist mostly of long texts."""
-    return EncodedPiece(encoded, None if has_parts(values, len(encoded) // SMALL_VALUE_BYTES) else source)
-
-
 class StructuresSnapshot:
     """A snapshot of all structures. The thread that applies commands creates it between two commands.
 
@@ -263,14 +182,14 @@ class StructuresSnapshot:
         guard: the lock that commands run under. This method holds the lock while it captures structures, but not while
         it encodes them.
         """
-        for part in self.parts(guard):
+        for part in self.parts(guard, encodes=True):
             if isinstance(part, bytes):
                 yield part
-            else:
-                yield from (piece.encoded for piece in part.encode())
+            elif isinstance(part, EncodedPiece):
+                yield part.encoded
 
-    def parts(self, guard: AbstractContextManager[Any]) -> Iterator[bytes | SharedPart]:
-        """Like pieces, but yield large dicts and lists as SharedItems if possible. An empty part only ends a step."""
+    def parts(self, guard: AbstractContextManager[Any], *, encodes: bool) -> Iterator[SnapshotPart]:
+        """See GradualSnapshot.parts."""
         yield self._head
         names = iter(self._structures)
         while kept := self._keep_next(names, guard):
@@ -278,10 +197,10 @@ class StructuresSnapshot:
             for one in kept:
                 small.append(pack([BEGIN, one.name, one.kind.kind]))
                 for attribute, value in one.attributes.items():
-                    if type(value) in (*DICTS, list) and value and _is_large(value):
+                    if type(value) in (*DICTS, list) and is_large(value):
                         yield b"".join(small)
                         small.clear()
-                        yield from self._copy_items(one, attribute, value, guard)
+                        yield from self._parts_of_items(one, attribute, guard, encodes)
                     else:
                         small += pieces_of({attribute: value})
             yield b"".join(small)
@@ -311,48 +230,17 @@ class StructuresSnapshot:
                     break
         return found
 
-    def _copy_items(
-        self, kept: KeptStructure, attribute: str, content: Any, guard: AbstractContextManager[Any]
-    ) -> Iterator[bytes | SharedPart]:
-        remaining: Iterator[Any]
-        if type(content) is list:
-            remaining, width = islice(content, kept.sizes[attribute]), 1
-        else:
-            remaining, width = chain.from_iterable(content.items()), 2
-            if attribute == kept.kind.items_attribute:
-                yield from self._check_item_hashes(kept, content, guard)
-        batches = []
-        size_bytes = 0
-        is_shared = True
-        while batch := tuple(islice(remaining, width * ITEMS_AT_ONCE)):  # the garbage collector skips plain tuples
-            batches.append(batch)
-            is_shared = is_shared and (not self._has_own_commands or are_immutable(batch))
-            size_bytes += estimate_text_bytes(batch)
-            yield b""
-        items = SharedItems(attribute, list if type(content) is list else dict, batches, size_bytes)
-        if is_shared:
-            yield items
-        else:
-            yield from (piece.encoded for piece in items.encode())
-
-    def _check_item_hashes(
-        self, kept: KeptStructure, content: Any, guard: AbstractContextManager[Any]
-    ) -> Iterator[bytes]:
-        if kept.hash_of_items is None:
-            return
-        hash_of = make_item_hash(content, new_packer(), kept.kind.hashed_part)
-        remaining = iter(content)
-        hash = 0
-        while keys := list(islice(remaining, ITEMS_FIRST)):
-            hash += sum(map(hash_of, keys))
-            yield b""
-        if hash != kept.hash_of_items(hash_of):
+    def _parts_of_items(
+        self, kept: KeptStructure, attribute: str, guard: AbstractContextManager[Any], encodes: bool
+    ) -> Iterator[SnapshotPart]:
+        """Yield the parts of a large dict or list, and check the hash of its items."""
+        content = kept.attributes[attribute]
+        count = kept.sizes.get(attribute, len(content))
+        is_hashed = attribute == kept.kind.items_attribute and type(content) is not list
+        updated_hash, part = kept.hash_of_items if is_hashed else None, kept.kind.hashed_part
+        hash_of = None if updated_hash is None else partial(hash_items, pack=new_packer(), part=part)
+        items = SnapshotItems(attribute, content, count, hash_of, encodes=encodes, may_change=self._has_own_commands)
+        yield from items.parts()
+        if updated_hash is not None and items.hash != updated_hash(make_item_hash(content, new_packer(), part)):
             with guard:
                 self._state._reset_item_hashes(kept.name)
-
-
-def _is_large(content: Any) -> bool:
-    """Return whether a dict or list is copied item by item."""
-    if len(content) > ITEMS_FIRST:
-        return True
-    return text_bytes(content if type(content) is list else content.values()) >= SHARED_BYTES_MIN

@@ -44,7 +44,10 @@ def estimate_text_bytes(values: Sequence[Any]) -> int:
 
 
 def has_parts(values: list[Any], count: int) -> bool:
-    """Return whether the values and all their parts are at least `count` objects. Visits no more than that many."""
+    """Return whether the values and all their parts are about `count` objects or more. Visits no more than that many,
+    and looks only at a sample if the values are many."""
+    if SAMPLED_VALUES_MIN <= len(values) < count:
+        values, count = values[::SAMPLE_STEP], count // SAMPLE_STEP
     while len(values) < count and not SCALARS.issuperset(map(type, values)):
         count -= len(values)
         containers = [value for value in values if type(value) not in SCALARS]
