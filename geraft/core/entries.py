@@ -83,21 +83,40 @@ batch."""
 
 HASH_VERSION_BYTES = 4
 """Length of the prefix of a state hash. The prefix identifies the method by which the hash was computed."""
+SCHEMA_BYTES = 8
+"""Length of one schema in a state hash. Its first half is a checksum of the name, and its second one of the fields."""
 
 
 class StateHash(NamedTuple):
     """Hash of a node's state after the entry at index. Equal states have equal hashes.
 
     full: true if the hash was computed from the whole state; false if it was updated incrementally with each change.
+    schemas: the types of values that the node's app knows, whether or not its state holds such values. A deploy that
+    adds a field to a type changes the hash of the same state.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
     hash: bytes
     full: bool = False
+    schemas: bytes = b""
+
+    def matches(self, other: StateHash) -> bool:
+        """Return whether the two hashes of one check show equal states."""
+        return self.hash == other.hash and self.full == other.full
 
     def contradicts(self, other: StateHash) -> bool:
         """Return whether the two states differ for certain. Hashes computed in different ways are not comparable."""
-        return self.hash != other.hash and self.hash[:HASH_VERSION_BYTES] == other.hash[:HASH_VERSION_BYTES]
+        differs = self.hash != other.hash and self.hash[:HASH_VERSION_BYTES] == other.hash[:HASH_VERSION_BYTES]
+        return differs and not _has_ambiguous_name(self.schemas + other.schemas)
+
+
+def _has_ambiguous_name(schemas: bytes) -> bool:
+    """Return whether two of the schemas have the same name and different fields.
+
+    A name that only one node knows is no obstacle, as the processes of a site may import different modules.
+    """
+    distinct = {schemas[start : start + SCHEMA_BYTES] for start in range(0, len(schemas), SCHEMA_BYTES)}
+    return len({schema[: SCHEMA_BYTES // 2] for schema in distinct}) < len(distinct)
 
 
 STATE_HASHES_MAX = 4

@@ -10,6 +10,7 @@ then enters quarantine (quarantine.py).
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from geraft.core import advisory_checks, replication
@@ -79,7 +80,7 @@ def _compare(raft: RaftState, leader: Leadership, index: int) -> None:
     """
     tally, heard = leader.tally, leader.tally.of(index)
     hashes, groups = set(heard.values()), raft.configuration.quorum_groups
-    agreed = next((one for one in hashes if is_quorum({id for id in heard if heard[id] == one}, groups)), None)
+    agreed = next((one for one in hashes if is_quorum(_reporters(heard, one), groups)), None)
     if agreed is not None and (tally.agreed is None or tally.agreed.index < index):
         tally.agreed = agreed
     if agreed is not None and index >= tally.alarmed_index:
@@ -95,6 +96,11 @@ def _compare(raft: RaftState, leader: Leadership, index: int) -> None:
         tally.wanted = StateCheck(full=True)
 
 
+def _reporters(heard: Mapping[str, StateHash], wanted: StateHash) -> set[str]:
+    """Return the servers whose hashes show the same state as this one."""
+    return {id for id in heard if heard[id].matches(wanted)}
+
+
 def _all_answered(raft: RaftState, leader: Leadership, index: int) -> bool:
     """Return whether all servers heard recently have answered the check."""
     return leader.tally.of(index).keys() >= replication.recently_heard(raft, leader)
@@ -106,7 +112,7 @@ def _compare_full(
     """Like _compare, for a check of whole states, whose result is certain."""
     tally = leader.tally
     if not differing:
-        if agreed is not None and tally.suspects and all(tally.of(index).get(id) == agreed for id in tally.suspects):
+        if agreed is not None and tally.suspects and tally.suspects <= _reporters(tally.of(index), agreed):
             raft.alarm(
                 f"{' and '.join(sorted(tally.suspects))} reported another hash of the state than the others, but the"
                 " states are the same: if that happens again, test the memory of that machine"

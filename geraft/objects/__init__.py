@@ -39,7 +39,6 @@ idle_snapshots  IdleSnapshots: keeps replays short by a snapshot whenever the co
 state_digests   the digests of the state that are part of this comparison
 exact_copy      ExactCopy: the copy in memory from which a failed call is undone
 default_hash    the state hash of a class that defines none
-hashed_schemas  records which dataclasses a hash of the whole state has covered
 omitted         log entries that an operator excludes on all nodes, as no node can apply them
 factory         creates the app for a node, and the object for a caller
 snapshots       serialisation of the object's state

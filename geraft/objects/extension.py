@@ -8,14 +8,13 @@ entries.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from geraft.app import RaftApp
 from geraft.errors import Refused, StorageError
-from geraft.objects.hashed_schemas import recording_schemas
+from geraft.objects.registry import schema_checksums
 from geraft.objects.state_machine.user_class import UserClassChecks
 from geraft.runtime.extension import NodeExtension
 
@@ -155,8 +154,8 @@ class ObjectExtension(NodeExtension):
     def on_stuck(self, index: int) -> str:
         return self._checks.way_out(index)
 
-    def recording_schemas(self, schemas: set[str]) -> AbstractContextManager[None]:
-        return recording_schemas(schemas)
+    def schema_checksums(self) -> bytes:
+        return schema_checksums()
 
     def needs_newer_code(self) -> bool:
         return self._is_checked and self._checks.take_missing_method()

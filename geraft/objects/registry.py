@@ -7,6 +7,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, NamedTuple, TypeVar, overload
 from weakref import WeakSet
+from zlib import crc32
 
 from geraft.errors import ConfigError
 
@@ -59,6 +60,15 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
     if kind is None:
         return lambda kind: _register(kind, name)
     return _register(kind, name)
+
+
+def schema_checksums() -> bytes:
+    """Return the CRC-32 of the name and that of the fields, for each dataclass that the user has registered."""
+    return b"".join(
+        crc32(ascii(one.name).encode()).to_bytes(4, "big") + crc32(ascii(one.fields).encode()).to_bytes(4, "big")
+        for one in by_name.copy().values()
+        if one.fields is not None and not one.name.startswith("geraft.")
+    )
 
 
 def register_again(registered: Registered) -> None:

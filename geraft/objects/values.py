@@ -21,7 +21,6 @@ from uuid import UUID
 import msgpack
 
 from geraft.common.this_process import describe_this_process
-from geraft.objects.hashed_schemas import note_dataclass
 from geraft.objects.registry import Registered, by_kind, by_name, decoded_members, decoded_schemas
 
 LEVELS_MAX = 32
@@ -223,7 +222,6 @@ def find_member(sealed: bytes) -> Enum:
 def _fields_of(value: Any, registered: Registered) -> list[Any]:
     """Return a dataclass as its schema and the values of its fields."""
     kind, fields = type(value), registered.fields or ()
-    note_dataclass(kind)
     schema = _schemas.get(kind)
     if schema is None:
         schema = _schemas[kind] = seal(registered.name, *fields)

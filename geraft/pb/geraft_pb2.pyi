@@ -556,21 +556,27 @@ class StateHash(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     HASH_FIELD_NUMBER: _builtins.int
     ANEW_FIELD_NUMBER: _builtins.int
+    SCHEMAS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     hash: _builtins.bytes
     """Four bytes for the method, then the hash. Only hashes of the same method can be compared."""
     anew: _builtins.bool
     """Computed from the whole state, not updated incrementally."""
+    schemas: _builtins.bytes
+    """From feature level 7 on, eight bytes for each type of values that the server's app knows: a checksum of its name,
+    and one of its fields. Two hashes can't be compared if they have the same name with different fields.
+    """
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         hash: _builtins.bytes = ...,
         anew: _builtins.bool = ...,
+        schemas: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "hash", b"hash", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "hash", b"hash", "index", b"index", "schemas", b"schemas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

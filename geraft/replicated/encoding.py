@@ -16,6 +16,7 @@ from geraft.core.entries import (
     COMMAND_KINDS,
     HASH_VERSION_BYTES,
     INDEX_MAX,
+    SCHEMA_BYTES,
     EntryBatch,
     EntryId,
     EntryKind,
@@ -291,14 +292,16 @@ def decode_verdict(command: bytes) -> EntryVerdict:
 
 
 def encode_state_hash(made: StateHash) -> pb.StateHash:
-    return pb.StateHash(index=made.index, hash=made.hash, anew=made.full)
+    return pb.StateHash(index=made.index, hash=made.hash, anew=made.full, schemas=made.schemas)
 
 
 def decode_state_hash(record: pb.StateHash) -> StateHash:
     """Decode a state hash. Raises BadRecord for values that no server produces."""
     if not 1 <= record.index <= INDEX_MAX or not HASH_VERSION_BYTES < len(record.hash) <= STATE_HASH_BYTES_MAX:
         raise BadRecord(f"a state hash has an invalid length ({len(record.hash)} bytes) or index ({record.index})")
-    return StateHash(record.index, record.hash, record.anew)
+    if len(record.schemas) % SCHEMA_BYTES:
+        raise BadRecord(f"the schemas of a state hash have an invalid length ({len(record.schemas)} bytes)")
+    return StateHash(record.index, record.hash, record.anew, record.schemas)
 
 
 def _check_session_commands(commands: Iterable[bytes]) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.app import RaftApp
@@ -281,13 +280,12 @@ class NodeExtension:
         """
         return False
 
-    def recording_schemas(self, schemas: set[str]) -> AbstractContextManager[None]:
-        """Return a context that adds the schemas of the values that are hashed in it to the set. Two hashes of whole
-        states are compared only if they have covered the same schemas.
+    def schema_checksums(self) -> bytes:
+        """Return StateHash.schemas for a hash that the app has just computed. Any thread.
 
         Objects need it, because a deploy that adds a field to a stored dataclass changes the hash of the same state.
         """
-        return nullcontext()
+        return b""
 
     def space_need(self, command: bytes) -> SpaceNeed:
         """Return the free disk space that a command needs. This runs on the hub, so it must not decode all of it.

@@ -22,8 +22,8 @@ MUTATIONS = (
     Mutation(
         "the leader's state always counts as right",
         "state_checks.py",
-        "    agreed = next((one for one in hashes if is_quorum({id for id in heard",
-        "    agreed = heard.get(raft.id) or next((one for one in () if is_quorum({id for id in heard",
+        "    agreed = next((one for one in hashes if is_quorum(",
+        "    agreed = heard.get(raft.id) or next((one for one in () if is_quorum(",
         (
             "test_rule_17_state_of_a_majority_is_right_whatever_the_leader_has",
             "test_rule_17_no_state_is_judged_wrong_without_a_majority",
@@ -43,9 +43,30 @@ MUTATIONS = (
     Mutation(
         "a full hash of another version counts as equal",
         "state_checks.py",
-        "tally.of(index).get(id) == agreed for id",
-        "id in tally.of(index) for id",
+        "tally.suspects <= _reporters(tally.of(index), agreed)",
+        "tally.suspects <= tally.of(index).keys()",
         ("test_rule_17_full_hash_of_another_version_causes_no_alarm",),
+    ),
+    Mutation(
+        "hashes are compared although a type has gained a field",
+        "entries.py",
+        " and not _has_ambiguous_name(self.schemas + other.schemas)",
+        "",
+        ("test_rule_17_hashes_with_different_fields_of_one_type_are_not_compared",),
+    ),
+    Mutation(
+        "a type that only one server knows prevents the comparison",
+        "entries.py",
+        "not _has_ambiguous_name(self.schemas + other.schemas)",
+        "self.schemas == other.schemas",
+        ("test_rule_17_servers_that_know_different_types_are_compared",),
+    ),
+    Mutation(
+        "a majority needs the same types",
+        "state_checks.py",
+        "heard[id].matches(wanted)",
+        "heard[id] == wanted",
+        ("test_rule_17_servers_that_know_different_types_are_compared",),
     ),
     Mutation(
         "hashes of different methods are compared",

@@ -2305,6 +2305,33 @@ def test_rule_17_full_hash_of_another_version_causes_no_alarm() -> None:
     assert not only(effects, Alarm)
 
 
+def report_with_schemas(raft: Raft, index: int, *reports: tuple[bytes, bytes], full: bool = False) -> list[Effect]:
+    """Like report_hashes, but each server reports a state and its schemas."""
+    own, *others = [made(index, state, full=full)._replace(schemas=schemas) for state, schemas in reports]
+    effects = step(raft, StateHashed(made=own))
+    for peer, hash in zip("23", others, strict=True):
+        effects += answer_round(raft, peer, state_hashes=(hash,))
+    return effects + pass_time(raft, 0.15)
+
+
+@pytest.mark.parametrize("full", [False, True])
+def test_rule_17_hashes_with_different_fields_of_one_type_are_not_compared(full: bool) -> None:
+    raft, index = leader_after_state_check()
+    older, newer = (b"same", b"cart0001page0001"), (b"with a new field", b"page0002cart0001")
+    effects = report_with_schemas(raft, index, older, older, newer, full=full)
+    assert not [check for _, check in checks(effects) if check.full]
+    assert raft.leadership.tally.proven_index == 0
+
+
+def test_rule_17_servers_that_know_different_types_are_compared() -> None:
+    raft, index = leader_after_state_check()
+    reports = (b"same", b"page0001"), (b"same", b"cart0001page0001"), (b"with a fee", b"page0001fees0001")
+    ((whole, _),) = checks(report_with_schemas(raft, index, *reports))
+    ((_, proof),) = checks(report_with_schemas(raft, whole, *reports, full=True))
+    assert proof.agreed.matches(made(whole, b"same", full=True))
+    assert raft.leadership.tally.proven_index == whole
+
+
 def test_rule_17_no_state_is_judged_wrong_without_a_majority() -> None:
     raft, index = leader_after_state_check()
     ((whole, _),) = checks(report_hashes(raft, index, b"a", b"b", b"c"))

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geraft.common.versions import FEATURE_LEVEL
-from geraft.core.entries import EntryBatch, EntryId, EntryKind
+from geraft.core.entries import EntryBatch, EntryId, EntryKind, StateHash
 from geraft.core.messages import AppendEntries
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
@@ -16,9 +16,11 @@ from geraft.replicated.encoding import (
     BadRecord,
     decode_batch,
     decode_session_write,
+    decode_state_hash,
     encode_batch,
     encode_level,
     encode_session_write,
+    encode_state_hash,
 )
 from geraft.transport.protocol import wire
 
@@ -114,3 +116,10 @@ def test_session_write_with_fields_in_another_order_is_rejected_before_writing()
     batch = EntryBatch(term=3, first_index=7, kind=EntryKind.SESSION, commands=(encoded,))
     with pytest.raises(BadRecord, match="not in order"):
         decode_batch(encode_batch(batch))
+
+
+def test_state_hash_keeps_its_schemas_and_refuses_a_partial_one() -> None:
+    made = StateHash(7, b"\0\0\0\1hash", full=True, schemas=b"page0001cart0001")
+    assert decode_state_hash(encode_state_hash(made)) == made
+    with pytest.raises(BadRecord, match="schemas"):
+        decode_state_hash(encode_state_hash(made._replace(schemas=b"page")))

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import geraft
+from geraft import Config
 from geraft.core.entries import StateCheck, StateHash
 from geraft.replicated.state_hash import HASHED_WITHOUT_STEPS_MAX
 from geraft.structures import Structures
@@ -44,7 +45,7 @@ def full_hash(store: Any, *, requests: bool = False) -> StateHash:
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_only_the_fields_of_stored_dataclasses_decide_whether_states_are_compared(tmp_path: Path, place: str) -> None:
+def test_added_field_changes_the_hash_but_is_no_difference(tmp_path: Path, place: str) -> None:
     """Each start applies the same log, like another node with its own version of the classes."""
     options: dict[str, Any] = {"id": "n1", "members": {"n1": free_addresses(1)[0]}}
     page = register("DeployedPage")("text")
@@ -54,8 +55,24 @@ def test_only_the_fields_of_stored_dataclasses_decide_whether_states_are_compare
         first = full_hash(store, requests=True)
     register("UnstoredPage", ("language", str, "en"))
     with geraft.open(tmp_path, Structures, **options) as store:
-        assert full_hash(store) == first
+        assert full_hash(store).matches(first)
     register("DeployedPage", ("language", str, "en"))
     with geraft.open(tmp_path, Structures, **options) as store:
         deployed = full_hash(store)
-    assert deployed.index == first.index and deployed != first and not deployed.contradicts(first)
+    assert deployed.index == first.index and not deployed.matches(first) and not deployed.contradicts(first)
+
+
+@pytest.mark.parametrize(("level", "has_schemas"), [(6, False), (7, True)])
+def test_state_with_a_dataclass_that_the_other_node_does_not_know_differs(
+    tmp_path: Path, level: int, has_schemas: bool
+) -> None:
+    hashes = []
+    for name in ("older", "newer"):
+        value = register(f"Fee{level}")("text") if name == "newer" else "text"
+        options: dict[str, Any] = {"id": "n1", "members": {"n1": free_addresses(1)[0]}}
+        with geraft.open(tmp_path / name, Structures, config=Config(feature_level_max=level), **options) as store:
+            store.dict("d").set("a", value)
+            hashes.append(full_hash(store, requests=True))
+    older, newer = hashes
+    assert newer.contradicts(older)
+    assert (newer.schemas != older.schemas) == has_schemas

@@ -158,6 +158,10 @@ class Growing(Structures):
     def cache_value(self, value: Any, bytes_max: int) -> None:
         self.cache("pages", bytes_max=bytes_max).set("a", value)
 
+    @command
+    def cache_stored(self, key: str) -> None:
+        self.cache("pages", bytes_max=20_000).set(key, self.dict("d")[key])
+
 
 @pytest.mark.parametrize(("level", "kept"), [(6, "abcd"), (7, "cd")])
 def test_limit_within_a_command_follows_the_level_of_its_entry(level: int, kept: str) -> None:
@@ -213,6 +217,9 @@ def test_command_gets_a_refusal_for_a_dataclass_whose_size_each_node_would_measu
     assert len(store.cache("pages")) == 0
     store.cache_value(value, 0)
     assert store.cache("pages").get("a") == value
+    store.dict("d")["large"] = [[number] for number in range(5000)] + value
+    with pytest.raises(CommandFailed, match="can't store a dataclass"):
+        store.cache_stored("large")
 
 
 @pytest.mark.parametrize("wrong", [-1, "1000", 1e6, None, True, 2**63])

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from hashlib import blake2b
 from time import thread_time
 from typing import NamedTuple
-from zlib import crc32
 
 from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
@@ -78,7 +76,7 @@ class StateHashChecker:
         self._links = links
         self._makes = overrides_state_hash(app)
         self._default_hash = None if self._makes else extension.default_hash
-        self._recording_schemas = extension.recording_schemas
+        self._schema_checksums = extension.schema_checksums
         self.seconds = 0.0
         self._proved: StateHash | None = None
         """The majority's hash from a check of whole states, kept until this node has finished computing its own
@@ -114,8 +112,7 @@ class StateHashChecker:
             self.full_index = entry.index
             if self._app_disk is not None:
                 self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
-        has_schemas = check.full and cluster_state.feature_level >= HASHED_FIELDS_LEVEL
-        made = self._make(entry.index, check.full, set() if has_schemas else None)
+        made = self._make(entry.index, check.full, cluster_state.feature_level)
         if made is not None:
             self._take_and_report(cluster_state, made)
 
@@ -162,23 +159,19 @@ class StateHashChecker:
         self._links.events.state_hashed(made)
         return is_wrong
 
-    def _make(self, index: int, full: bool, schemas: set[str] | None) -> StateHash | None:
+    def _make(self, index: int, full: bool, level: int) -> StateHash | None:
         """Return the hash of the app's state after the entry at index; None if it is computed in the background or
-        unavailable.
-
-        schemas: a set for the schemas that the hash covers; None if they do not count towards its version.
-        """
+        unavailable. level: the feature level of that entry."""
         try:
             if not self._makes:
                 return self._make_advisory(index)
-            with self._recording(schemas):
-                hash = self._app.state_hash(index, full)
+            hash = self._app.state_hash(index, full)
             if callable(hash):
                 self._links.snapshots.run_in_background(
-                    partial(self._make_in_background, hash, index, full, schemas, self._replacements)
+                    partial(self._make_in_background, hash, index, full, level, self._replacements)
                 )
                 return None
-            return None if hash is None else self._made(hash, index, full, schemas)
+            return None if hash is None else self._made(hash, index, full, level)
         except Exception as error:
             self._failed(error)
             return None
@@ -196,29 +189,23 @@ class StateHashChecker:
         self.seconds = thread_time() - began
         return None if hash is None else StateHash(index, hash, True)
 
-    def _recording(self, schemas: set[str] | None) -> AbstractContextManager[None]:
-        return nullcontext() if schemas is None else self._recording_schemas(schemas)
-
     def _make_in_background(
-        self, make: Callable[[], bytes], index: int, full: bool, schemas: set[str] | None, replacements: int
+        self, make: Callable[[], bytes], index: int, full: bool, level: int, replacements: int
     ) -> None:
         try:
-            with self._recording(schemas):
-                hash = make()
-            made = self._made(hash, index, full, schemas)
+            made = self._made(make(), index, full, level)
         except Exception as error:
             self._failed(error)
         else:
             self._on_ready(StateHashReady(made, replacements))
 
-    def _made(self, hash: bytes, index: int, full: bool, schemas: set[str] | None) -> StateHash:
+    def _made(self, hash: bytes, index: int, full: bool, level: int) -> StateHash:
         if not isinstance(hash, bytes):
             raise TypeError(f"state_hash must return bytes, not {type(hash).__name__}")
         if not 0 < len(hash) <= HASH_BYTES:
             hash = blake2b(hash, digest_size=HASH_BYTES).digest()
-        variant = crc32(ascii(sorted(schemas)).encode()) if schemas else 0
-        version = (self._app.state_hash_version ^ variant).to_bytes(HASH_VERSION_BYTES, "big")
-        return StateHash(index, version + hash, full)
+        version = self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")
+        return StateHash(index, version + hash, full, self._schema_checksums() if level >= HASHED_FIELDS_LEVEL else b"")
 
     def _failed(self, error: Exception) -> None:
         """Log the failure to compute a hash, only once. The only consequence is that the node's state is not

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from geraft.objects.hashed_schemas import note_dataclass
 from geraft.objects.values import pack
 from geraft.replicated.layered_dict import LayeredDict
 from geraft.replicated.state_hash import GradualHash, encode_hash, mix_checksum
@@ -128,7 +127,6 @@ def _as_key(key: Any) -> Any:
         is_naive = moment.utcoffset() is None
         return [is_naive, moment - (EPOCH.replace(tzinfo=None) if is_naive else EPOCH)]
     if is_dataclass(key):
-        note_dataclass(type(key))
         return {field.name: _as_key(getattr(key, field.name)) for field in fields(key) if field.compare}
     return key
 

@@ -10,14 +10,15 @@ dataclass with its own version of the class, and nodes with different versions m
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import is_dataclass
 from itertools import islice, starmap
 from typing import Any
 
 from geraft.errors import ArgumentRefused
-from geraft.objects.hashed_schemas import recording_schemas
 from geraft.objects.replicated import ReplicatedObject
-from geraft.objects.values import Unserializable, pack
+from geraft.objects.values import Unserializable, has_part, pack
 from geraft.replicated.layered_dict import seeded
+from geraft.structures.base.copies import copy_value
 
 BYTE_LIMIT_LEVEL = 7
 """The feature level from which a write may limit the bytes of a cache."""
@@ -43,17 +44,13 @@ def item_bytes(key: Any, value: Any) -> int:
 
 def measure_items(store: ReplicatedObject, items: Mapping[Any, Any]) -> list[int]:
     """Return the sizes for a write of these items. Within a command, a dataclass raises ArgumentRefused."""
-    if store._geraft_link_or_none() is not None or not store.context._on_node:
-        return list(starmap(item_bytes, items.items()))
-    schemas: set[str] = set()
-    with recording_schemas(schemas):
-        sizes = list(starmap(item_bytes, items.items()))
-    if schemas:
+    is_in_command = store._geraft_link_or_none() is None and store.context._on_node
+    if is_in_command and has_part(copy_value(list(items.values())), is_dataclass):  # a copy has no lent containers
         raise ArgumentRefused(
             "a command can't store a dataclass in a cache with bytes_max, because its size differs between nodes during"
             " a deploy that changes its class: store plain values, or limit the cache with maxsize alone"
         )
-    return sizes
+    return list(starmap(item_bytes, items.items()))
 
 
 def are_sizes(sizes: Any) -> bool:
