@@ -134,7 +134,7 @@ REFERENCES_LEVEL = 5
 HASHED_VARIABLES_LEVEL = 7
 """The feature level from which the default state hash of an object covers its declared variables."""
 HASHED_FIELDS_LEVEL = 7
-"""The feature level from which a state hash lists the schemas of the registered dataclasses."""
+"""The feature level from which a state hash lists the schemas of the types that its node has used."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 

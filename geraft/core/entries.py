@@ -91,8 +91,8 @@ class StateHash(NamedTuple):
     """Hash of a node's state after the entry at index. Equal states have equal hashes.
 
     full: true if the hash was computed from the whole state; false if it was updated incrementally with each change.
-    schemas: the types of values that the node's app knows, whether or not its state holds such values. A deploy that
-    adds a field to a type changes the hash of the same state.
+    schemas: the types of values that the node has used, whether or not its state still holds such values. A deploy
+    that adds a field to a type changes the hash of the same state.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -107,16 +107,16 @@ class StateHash(NamedTuple):
     def contradicts(self, other: StateHash) -> bool:
         """Return whether the two states differ for certain. Hashes computed in different ways are not comparable."""
         differs = self.hash != other.hash and self.hash[:HASH_VERSION_BYTES] == other.hash[:HASH_VERSION_BYTES]
-        return differs and not _has_ambiguous_name(self.schemas + other.schemas)
+        return differs and not self.has_other_fields(other)
 
+    def has_other_fields(self, other: StateHash) -> bool:
+        """Return whether the two hashes list the same name with different fields.
 
-def _has_ambiguous_name(schemas: bytes) -> bool:
-    """Return whether two of the schemas have the same name and different fields.
-
-    A name that only one node knows is no obstacle, as the processes of a site may import different modules.
-    """
-    distinct = {schemas[start : start + SCHEMA_BYTES] for start in range(0, len(schemas), SCHEMA_BYTES)}
-    return len({schema[: SCHEMA_BYTES // 2] for schema in distinct}) < len(distinct)
+        A name that only one hash lists does not count, as only that node may have used the type, or hold it by mistake.
+        """
+        schemas = self.schemas + other.schemas
+        distinct = {schemas[start : start + SCHEMA_BYTES] for start in range(0, len(schemas), SCHEMA_BYTES)}
+        return len({schema[: SCHEMA_BYTES // 2] for schema in distinct}) < len(distinct)
 
 
 STATE_HASHES_MAX = 4

@@ -28,6 +28,8 @@ class Registered(NamedTuple):
 
 by_kind: dict[type, Registered] = {}
 by_name: dict[str, Registered] = {}
+used_names: set[str] = set()
+"""The names of the types of which this process has encoded or decoded a value. Each stored value is among these."""
 observers: WeakSet[Any] = WeakSet()
 """Objects whose method on_type_registered() is called after each registration."""
 
@@ -63,12 +65,13 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
 
 
 def schema_checksums() -> bytes:
-    """Return the CRC-32 of the name and that of the fields, for each dataclass that the user has registered."""
-    return b"".join(
-        crc32(ascii(one.name).encode()).to_bytes(4, "big") + crc32(ascii(one.fields).encode()).to_bytes(4, "big")
-        for one in by_name.copy().values()
-        if one.fields is not None and not one.name.startswith("geraft.")
-    )
+    """Return two CRC-32s for each of the user's types in used_names: of its name, and of its fields or members."""
+    checksums = []
+    for one in by_name.copy().values():
+        if one.name in used_names and not one.name.startswith("geraft."):
+            parts = tuple(one.kind.__members__) if issubclass(one.kind, Enum) else one.fields
+            checksums += [crc32(ascii(one.name).encode()), crc32(ascii(parts).encode())]
+    return b"".join(checksum.to_bytes(4, "big") for checksum in checksums)
 
 
 def register_again(registered: Registered) -> None:

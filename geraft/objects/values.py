@@ -21,7 +21,7 @@ from uuid import UUID
 import msgpack
 
 from geraft.common.this_process import describe_this_process
-from geraft.objects.registry import Registered, by_kind, by_name, decoded_members, decoded_schemas
+from geraft.objects.registry import Registered, by_kind, by_name, decoded_members, decoded_schemas, used_names
 
 LEVELS_MAX = 32
 """Maximum nesting depth of values that are encoded as MessagePack extensions, such as tuples, sets and dataclasses."""
@@ -197,6 +197,7 @@ def _seal_member(member: Enum, registered: Registered) -> bytes:
     place = type(member), _key(member)
     sealed = _sealed_members.get(place)
     if sealed is None:
+        used_names.add(registered.name)
         sealed = _sealed_members[place] = seal(registered.name, place[1])
     return sealed
 
@@ -215,6 +216,7 @@ def find_member(sealed: bytes) -> Enum:
             member = registered.kind(key) if issubclass(registered.kind, Flag) else registered.kind[key]
         except (KeyError, ValueError):
             raise ClassMismatch(f"{name}.{key} is not known here: restart this process with the newer class") from None
+        used_names.add(name)
         decoded_members[sealed] = member
     return member
 
@@ -224,6 +226,7 @@ def _fields_of(value: Any, registered: Registered) -> list[Any]:
     kind, fields = type(value), registered.fields or ()
     schema = _schemas.get(kind)
     if schema is None:
+        used_names.add(registered.name)
         schema = _schemas[kind] = seal(registered.name, *fields)
     attributes = getattr(value, "__dict__", None)
     if attributes is not None and len(attributes) > len(fields):
@@ -264,6 +267,7 @@ def _find_dataclass(schema: object) -> tuple[type[Any], tuple[str, ...]]:
             f"{name}.{missing[0]} is not known here: restart this process with the class that has it, or keep the field"
         )
     assert isinstance(schema, bytes)
+    used_names.add(name)
     found = decoded_schemas[schema] = registered.kind, tuple(fields)
     return found
 

@@ -563,7 +563,7 @@ class StateHash(_message.Message):
     anew: _builtins.bool
     """Computed from the whole state, not updated incrementally."""
     schemas: _builtins.bytes
-    """From feature level 7 on, eight bytes for each type of values that the server's app knows: a checksum of its name,
+    """From feature level 7 on, eight bytes for each type of values that the server has used: a checksum of its name,
     and one of its fields. Two hashes can't be compared if they have the same name with different fields.
     """
     def __init__(

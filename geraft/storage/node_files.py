@@ -17,6 +17,7 @@ STORE_SUFFIXES = (
     ".learner",
     ".deferred",
     ".superseded",
+    ".diverged",
     ".spared",
     "-wal",
     "-shm",

@@ -37,6 +37,7 @@ LOG_SUFFIXES = (
     ".learner",
     ".deferred",
     ".superseded",
+    ".diverged",
     ".commit",
     ".spared",
 )

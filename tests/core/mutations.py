@@ -50,14 +50,14 @@ MUTATIONS = (
     Mutation(
         "hashes are compared although a type has gained a field",
         "entries.py",
-        " and not _has_ambiguous_name(self.schemas + other.schemas)",
+        " and not self.has_other_fields(other)",
         "",
         ("test_rule_17_hashes_with_different_fields_of_one_type_are_not_compared",),
     ),
     Mutation(
         "a type that only one server knows prevents the comparison",
         "entries.py",
-        "not _has_ambiguous_name(self.schemas + other.schemas)",
+        "not self.has_other_fields(other)",
         "self.schemas == other.schemas",
         ("test_rule_17_servers_that_know_different_types_are_compared",),
     ),

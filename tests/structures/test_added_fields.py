@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import make_dataclass
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,8 @@ import pytest
 import geraft
 from geraft import Config
 from geraft.core.entries import StateCheck, StateHash
+from geraft.objects.registry import schema_checksums, used_names
+from geraft.objects.values import pack
 from geraft.replicated.state_hash import HASHED_WITHOUT_STEPS_MAX
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
@@ -55,8 +58,9 @@ def test_added_field_changes_the_hash_but_is_no_difference(tmp_path: Path, place
         first = full_hash(store, requests=True)
     register("UnstoredPage", ("language", str, "en"))
     with geraft.open(tmp_path, Structures, **options) as store:
-        assert full_hash(store).matches(first)
+        assert full_hash(store) == first
     register("DeployedPage", ("language", str, "en"))
+    used_names.discard("DeployedPage")  # as in a new process
     with geraft.open(tmp_path, Structures, **options) as store:
         deployed = full_hash(store)
     assert deployed.index == first.index and not deployed.matches(first) and not deployed.contradicts(first)
@@ -76,3 +80,10 @@ def test_state_with_a_dataclass_that_the_other_node_does_not_know_differs(
     older, newer = hashes
     assert newer.contradicts(older)
     assert (newer.schemas != older.schemas) == has_schemas
+
+
+def test_renamed_member_of_an_enum_is_no_difference() -> None:
+    pack(geraft.register_type(Enum("DeployedStatus", {"OPEN": 1}))["OPEN"])
+    older = StateHash(1, b"sameOPEN", schemas=schema_checksums())
+    geraft.register_type(Enum("DeployedStatus", {"ACTIVE": 1, "OPEN": 1}))
+    assert not older.contradicts(StateHash(1, b"sameACTIVE", schemas=schema_checksums()))

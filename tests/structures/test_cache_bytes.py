@@ -212,7 +212,7 @@ def test_node_with_a_changed_dataclass_drops_the_same_items(change: str, monkeyp
 def test_command_gets_a_refusal_for_a_dataclass_whose_size_each_node_would_measure() -> None:
     store = MemoryCluster(Growing).object()
     value = [(1, register_page()("text"))]
-    with pytest.raises(CommandFailed, match="can't store a dataclass in a cache with bytes_max"):
+    with pytest.raises(CommandFailed, match="can't store a dataclass or an enum in a cache with bytes_max"):
         store.cache_value(value, 20_000)
     assert len(store.cache("pages")) == 0
     store.cache_value(value, 0)

@@ -152,7 +152,7 @@ class Applier(WorkerThread):
         costly = CostlyEntries(storage, links, self._pause_for_verdict)
         # The lambdas look up the queue at each call, because start() may replace it.
         self.hash_checker = StateHashChecker(
-            app, extension, self._app_disk, links, lambda ready: self.queue.put(ready), label
+            app, extension, storage, self._app_disk, links, lambda ready: self.queue.put(ready), label
         )
         self.batches = BatchApplier(
             app,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from time import thread_time
@@ -12,10 +13,13 @@ from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
 from geraft.common.versions import HASHED_FIELDS_LEVEL
 from geraft.core.entries import HASH_VERSION_BYTES, EntryId, StateCheck, StateHash, append_state_hash
+from geraft.errors import StorageFailed
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.extension import NodeExtension
+from geraft.storage.base import RaftStorage
+from geraft.storage.newcomer_mark import DivergedMark
 
 log = Logger(__name__)
 
@@ -64,12 +68,18 @@ class StateHashChecker:
         self,
         app: RaftApp,
         extension: NodeExtension,
+        storage: RaftStorage,
         app_disk: AppDisk | None,
         links: NodeLinks,
         on_ready: Callable[[StateHashReady], None],
         label: str,
     ) -> None:
         self._app = app
+        self._storage = storage
+        self._mark: DivergedMark | None = None
+        """The record of the check that has caused the present quarantine."""
+        self._has_warned = False
+        """Whether the node has logged that it is not compared, since the last check that matched."""
         self._app_disk = app_disk
         self._on_ready = on_ready
         self._label = label
@@ -131,6 +141,9 @@ class StateHashChecker:
     def report_repair(self) -> None:
         """Log that a snapshot has replaced the state that was in quarantine."""
         log.warning("%s: the state was replaced by that of another node", self._label)
+        if self._mark is not None:
+            self._mark.clear()
+            self._mark = None
 
     def is_wrong(self, cluster_state: ClusterState, agreed: StateHash | None) -> bool:
         """Whether this node's state certainly differs from the majority's. agreed: the majority's hash at a check."""
@@ -143,10 +156,46 @@ class StateHashChecker:
             return False
         if own.hash == agreed.hash:
             self.sound_index = max(self.sound_index, agreed.index)
-        if not own.contradicts(agreed):
-            return False
-        self.differing.append(agreed.index)
-        return own.full and agreed.full
+            self._has_warned = False
+        is_proof = own.full and agreed.full
+        differs = self._judge_proof(own, agreed) if is_proof else own.contradicts(agreed)
+        if differs:
+            self.differing.append(agreed.index)
+        elif own.hash != agreed.hash and own.has_other_fields(agreed):
+            self._warn_of_other_fields(agreed.index)
+        return differs and is_proof
+
+    def _judge_proof(self, own: StateHash, agreed: StateHash) -> bool:
+        """Return whether the hashes of two whole states differ, or have differed in an earlier run of this node.
+
+        A restart derives a quarantine from the log again. After a deploy, the hashes may be impossible to compare, and
+        the wrong state would then count as correct.
+        """
+        differs = own.contradicts(agreed)
+        if not self._links.events.quarantines or self.is_advisory:
+            return differs
+        mark = DivergedMark(self._storage, agreed)
+        with suppress(StorageFailed):  # a full disk must not prevent the quarantine
+            if not mark.is_set():
+                if differs:
+                    mark.set()
+            elif own.hash == agreed.hash:
+                mark.clear()
+            else:
+                differs = True
+        if differs:
+            self._mark = mark
+        return differs
+
+    def _warn_of_other_fields(self, index: int) -> None:
+        if self._links.events.quarantines and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "%s: the state at entry %d can't be compared with the majority's, because a registered type has other"
+                " fields or members there. This is harmless only if a deploy has changed that type",
+                self._label,
+                index,
+            )
 
     def take(self, cluster_state: ClusterState, made: StateHash) -> bool:
         """Record a hash of this node's state. True if it proves that the state is wrong."""

@@ -10,11 +10,11 @@ dataclass with its own version of the class, and nodes with different versions m
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import is_dataclass
 from itertools import islice, starmap
 from typing import Any
 
 from geraft.errors import ArgumentRefused
+from geraft.objects.registry import by_kind
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.values import Unserializable, has_part, pack
 from geraft.replicated.layered_dict import seeded
@@ -43,12 +43,13 @@ def item_bytes(key: Any, value: Any) -> int:
 
 
 def measure_items(store: ReplicatedObject, items: Mapping[Any, Any]) -> list[int]:
-    """Return the sizes for a write of these items. Within a command, a dataclass raises ArgumentRefused."""
+    """Return the sizes for a write of these items. Within a command, a registered type raises ArgumentRefused."""
     is_in_command = store._geraft_link_or_none() is None and store.context._on_node
-    if is_in_command and has_part(copy_value(list(items.values())), is_dataclass):  # a copy has no lent containers
+    # has_part can't look into the containers that a command has borrowed, but it can look into their copies.
+    if is_in_command and has_part(copy_value(list(items.values())), lambda part: type(part) in by_kind):
         raise ArgumentRefused(
-            "a command can't store a dataclass in a cache with bytes_max, because its size differs between nodes during"
-            " a deploy that changes its class: store plain values, or limit the cache with maxsize alone"
+            "a command can't store a dataclass or an enum in a cache with bytes_max, because its size differs between"
+            " nodes during a deploy that changes its class: store plain values, or limit the cache with maxsize alone"
         )
     return list(starmap(item_bytes, items.items()))
 

@@ -413,7 +413,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     the oldest items of more than 4 KiB, except for the newest of these. Together they may always take a quarter of
     the limit. Only `maxsize` drops smaller items. The limit in bytes counts and drops only the items that were written
     with such a limit, from feature level 7 on. An item counts with the size that it had when it was written. A command
-    of your subclass can't write a dataclass with this limit, and gets ArgumentRefused.
+    of your subclass can't write a dataclass or an enum with this limit, and gets ArgumentRefused.
 
     A write applies the limits of the Cache object on which you call it, so pass the same limits in all processes.
     Reading an item does not extend its life.
