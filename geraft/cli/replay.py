@@ -152,6 +152,12 @@ def replay(
             )
         elif judge.sound_index:
             click.echo(f"the state is that of a majority of the cluster, up to entry {judge.sound_index}", err=True)
+        if judge.uncompared_index:
+            click.echo(
+                f"the state was not compared at entry {judge.uncompared_index}, because a registered type had other"
+                " fields or members then: replay with the classes of that time to compare it",
+                err=True,
+            )
         if snapshot_to is not None:
             _write(snapshot_to, _state_of(made, app, to))
         if asked is not None:

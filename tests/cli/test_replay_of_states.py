@@ -82,4 +82,5 @@ def test_added_field_of_a_stored_dataclass_is_no_difference(tmp_path: Path) -> N
     replay = "replay", str(tmp_path), "geraft.structures:Structures"
     assert "the state is that of a majority of the cluster, up to" in run(*replay)
     register_page(("language", str, "en"))
-    assert "the state differs" not in run(*replay)
+    reported = run(*replay)
+    assert "the state differs" not in reported and "the state was not compared at entry" in reported

@@ -1,4 +1,4 @@
-"""A deploy after which the hashes can't be compared neither ends a quarantine nor begins one."""
+"""A deploy that adds a field to a stored type neither ends a quarantine nor begins one."""
 
 from __future__ import annotations
 
@@ -88,16 +88,21 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
             node.stop()
 
 
-@pytest.mark.parametrize("deploy", [{"release": b"0002"}, {"changes_version": True}], ids=["field", "version"])
-def test_rule_17_quarantine_lasts_until_the_repair(cluster: Cluster, deploy: dict) -> None:
-    cluster.start("n3", error=b"wrong", **deploy)
+def test_rule_17_quarantine_lasts_until_the_repair(cluster: Cluster) -> None:
+    cluster.start("n3", error=b"wrong", release=b"0002")
     assert "differs from the majority's" in cluster.settle("n3")
-    cluster.start("n3", **deploy)
+    cluster.start("n3", release=b"0002")
     assert "differs from the majority's" in cluster.settle("n3")
     asked = CliRunner().invoke(main, ["snapshot", cluster.members["n3"]])
     assert asked.exit_code == 0, asked.output
     wait_until(lambda: not cluster.nodes["n3"].status().state_error, 60)
     assert not cluster.settle("n3") and not cluster.is_marked("n3")
+
+
+def test_new_version_of_the_hash_ends_the_quarantine(cluster: Cluster) -> None:
+    """Without this way out, a deploy that has forgotten to raise the version would leave all nodes in quarantine."""
+    cluster.start("n3", error=b"wrong", changes_version=True)
+    assert not cluster.settle("n3")
 
 
 def test_node_whose_restart_has_corrected_its_state_passes_a_later_deploy(

@@ -60,6 +60,7 @@ class StateHashChecker:
     label: the node's name in log messages.
     sound_index: the index of the last check at which the state matched the majority's.
     differing: the checks at which the state did not match.
+    uncompared_index: the index of the first check that was not compared because a type had other fields; else 0.
     full_index: the index of the last check of whole states, which follows only after hashes have differed.
     seconds: the time that the last advisory hash took.
     """
@@ -97,6 +98,7 @@ class StateHashChecker:
         discarded."""
         self.sound_index = 0
         self.differing: list[int] = []
+        self.uncompared_index = 0
         self.full_index = 0
 
     @property
@@ -162,14 +164,16 @@ class StateHashChecker:
         if differs:
             self.differing.append(agreed.index)
         elif own.hash != agreed.hash and own.has_other_fields(agreed):
+            self.uncompared_index = self.uncompared_index or agreed.index
             self._warn_of_other_fields(agreed.index)
         return differs and is_proof
 
     def _judge_proof(self, own: StateHash, agreed: StateHash) -> bool:
         """Return whether the hashes of two whole states differ, or have differed in an earlier run of this node.
 
-        A restart derives a quarantine from the log again. After a deploy, the hashes may be impossible to compare, and
-        the wrong state would then count as correct.
+        A restart derives a quarantine from the log again. If a deploy has added a field, the hashes can't be compared,
+        and the wrong state would count as correct. A new version of the hash does end the quarantine, because it is the
+        way out for nodes whose hash has changed without one.
         """
         differs = own.contradicts(agreed)
         if not self._links.events.quarantines or self.is_advisory:
@@ -182,7 +186,7 @@ class StateHashChecker:
             elif own.hash == agreed.hash:
                 mark.clear()
             else:
-                differs = True
+                differs = own._replace(schemas=b"").contradicts(agreed)
         if differs:
             self._mark = mark
         return differs
