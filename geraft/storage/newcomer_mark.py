@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from geraft.core.entries import StateHash
 from geraft.errors import BootstrapRefused, StorageFailed
 from geraft.files import close_now, new_file, sync, write_all
 from geraft.storage.base import Identity, RaftStorage
@@ -63,15 +62,6 @@ class DeferralMark(NewcomerMark):
     """Records that a newcomer has caught up, and has put off the request for its vote."""
 
     _suffix = ".deferred"
-
-
-class DivergedMark(NewcomerMark):
-    """Records that the node's state has differed from this hash of the majority."""
-
-    _suffix = ".diverged"
-
-    def __init__(self, storage: RaftStorage, agreed: StateHash) -> None:
-        super().__init__(storage, f"{agreed.index} {agreed.hash.hex()}")
 
 
 class SupersededMark(NewcomerMark):

@@ -17,7 +17,7 @@ STORE_SUFFIXES = (
     ".learner",
     ".deferred",
     ".superseded",
-    ".diverged",
+    ".checked",
     ".spared",
     "-wal",
     "-shm",

@@ -37,7 +37,7 @@ LOG_SUFFIXES = (
     ".learner",
     ".deferred",
     ".superseded",
-    ".diverged",
+    ".checked",
     ".commit",
     ".spared",
 )

@@ -1,10 +1,11 @@
-"""A deploy that adds a field to a stored type neither ends a quarantine nor begins one."""
+"""A restart or a deploy ends no quarantine while the state is wrong, and an added field begins none."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -14,23 +15,31 @@ from geraft import RaftNode, SqliteStorage
 from geraft.cli import main
 from geraft.kv import KeyValueApp, put
 from geraft.runtime.extension import NodeExtension
+from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 from geraft.simple import to_raft_app
+from geraft.storage.check_record import CheckRecord
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
 
 EVERY = 5
+QUARANTINE = "differs from the majority's"
 
 
 class DeployedApp(KeyValueApp):
-    """error: an addition to each hash, which stands for a wrong state. release: the deploy that the app belongs to."""
+    """error: an addition to each hash, which stands for a wrong state. release: the deploy that the app belongs to.
 
-    def __init__(self, error: bytes, release: bytes) -> None:
+    is_slow: whether the app leaves the hashes of its whole state to another thread.
+    """
+
+    def __init__(self, error: bytes, release: bytes, is_slow: bool) -> None:
         super().__init__()
         self.addition = error + release
+        self.is_slow = is_slow
 
-    def state_hash(self, entry_index: int, anew: bool) -> bytes:
-        return super().state_hash(entry_index, anew) + self.addition
+    def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes]:
+        hash = super().state_hash(entry_index, anew) + self.addition
+        return (lambda: hash) if self.is_slow and anew else hash
 
 
 class Cluster:
@@ -41,10 +50,18 @@ class Cluster:
         self.members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
         self.nodes: dict[str, RaftNode] = {}
 
-    def start(self, id: str, *, error: bytes = b"", release: bytes = b"0001", changes_version: bool = False) -> None:
+    def start(
+        self,
+        id: str,
+        *,
+        error: bytes = b"",
+        release: bytes = b"0001",
+        changes_version: bool = False,
+        is_slow: bool = False,
+    ) -> None:
         if id in self.nodes:
             self.nodes[id].stop()
-        app = DeployedApp(error, release)
+        app = DeployedApp(error, release, is_slow)
         app.state_hash_version = int(changes_version)
         config = dataclasses.replace(QUICK, state_check_entries=EVERY, leader_priority=int(id != "n3"))
         (self.directory / id).mkdir(exist_ok=True)
@@ -72,37 +89,94 @@ class Cluster:
                 session.apply(put("key", b"value"), timeout_seconds=60)
 
     def is_marked(self, id: str) -> bool:
-        return (self.directory / id / "log.db.diverged").exists()
+        return self.record(id).difference is not None
+
+    def record(self, id: str) -> CheckRecord:
+        return CheckRecord(str(self.directory / id / "log.db"), self.nodes[id]._runtime.parts.identity)
+
+    def ask_for_snapshot(self, id: str) -> None:
+        asked = CliRunner().invoke(main, ["snapshot", self.members[id]])
+        assert asked.exit_code == 0, asked.output
+
+    def repair(self, id: str) -> None:
+        self.ask_for_snapshot(id)
+        wait_until(lambda: not self.nodes[id].status().state_error, 60)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def new_cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path)
-    try:
-        for id in cluster.members:
-            cluster.start(id, error=b"wrong" if id == "n3" else b"")
-        wait_until(lambda: cluster.settle("n3"), 60)
-        yield cluster
-    finally:
-        for node in cluster.nodes.values():
-            node.stop()
+    yield cluster
+    for node in cluster.nodes.values():
+        node.stop()
 
 
-def test_rule_17_quarantine_lasts_until_the_repair(cluster: Cluster) -> None:
-    cluster.start("n3", error=b"wrong", release=b"0002")
-    assert "differs from the majority's" in cluster.settle("n3")
-    cluster.start("n3", release=b"0002")
-    assert "differs from the majority's" in cluster.settle("n3")
-    asked = CliRunner().invoke(main, ["snapshot", cluster.members["n3"]])
-    assert asked.exit_code == 0, asked.output
-    wait_until(lambda: not cluster.nodes["n3"].status().state_error, 60)
+@pytest.fixture
+def cluster(new_cluster: Cluster) -> Cluster:
+    """A cluster whose n3 is in quarantine."""
+    for id in new_cluster.members:
+        new_cluster.start(id, error=b"wrong" if id == "n3" else b"")
+    wait_until(lambda: new_cluster.settle("n3"), 60)
+    return new_cluster
+
+
+@pytest.mark.parametrize("deploy", [{"release": b"0002"}, {"changes_version": True}], ids=["field", "version"])
+def test_rule_17_quarantine_lasts_until_the_repair(cluster: Cluster, deploy: dict[str, Any]) -> None:
+    cluster.start("n3", error=b"wrong", **deploy)
+    assert QUARANTINE in cluster.settle("n3")
+    cluster.start("n3", **deploy)
+    assert QUARANTINE in cluster.settle("n3")
+    cluster.repair("n3")
     assert not cluster.settle("n3") and not cluster.is_marked("n3")
 
 
-def test_new_version_of_the_hash_ends_the_quarantine(cluster: Cluster) -> None:
-    """Without this way out, a deploy that has forgotten to raise the version would leave all nodes in quarantine."""
+def test_rule_17_restarted_node_applies_nothing_while_it_hashes_its_state(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The hash never ends on another thread, so only a node that waits for it enters quarantine."""
+    monkeypatch.setattr(SnapshotManager, "run_in_background", lambda self, run: None)
+    cluster.start("n3", error=b"wrong", is_slow=True)
+    assert QUARANTINE in cluster.settle("n3")
+
+
+def test_rule_17_snapshot_that_lacks_the_hash_does_not_end_the_quarantine(
+    new_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node may make a snapshot while it is still hashing its whole state."""
+    cluster, hashing = new_cluster, []
+    monkeypatch.setattr(SnapshotManager, "run_in_background", lambda self, run: hashing.append(run))
+    for id in cluster.members:
+        cluster.start(id, error=b"wrong" if id == "n3" else b"", is_slow=id == "n3")
+    wait_until(lambda: hashing or cluster.write_until_next_check(), 60)
+    cluster.ask_for_snapshot("n3")
+    hashing[0]()
+    wait_until(lambda: cluster.nodes["n3"].status().state_error, 60)
     cluster.start("n3", error=b"wrong", changes_version=True)
-    assert not cluster.settle("n3")
+    assert QUARANTINE in cluster.nodes["n3"].status().state_error
+
+
+def test_crash_right_after_the_repair_does_not_bring_the_quarantine_back(cluster: Cluster) -> None:
+    path = cluster.directory / "n3" / "log.db.checked"
+    wait_until(lambda: cluster.is_marked("n3"), 60)
+    before_repair = path.read_bytes()
+    cluster.repair("n3")
+    cluster.nodes.pop("n3").stop()
+    path.write_bytes(before_repair)
+    cluster.start("n3")
+    assert not cluster.settle("n3") and not cluster.is_marked("n3")
+
+
+def test_new_version_frees_the_majority_after_a_deploy_that_has_forgotten_it(cluster: Cluster) -> None:
+    for id in ("n1", "n2"):
+        wait_until(lambda id=id: cluster.record(id).matched_index, 60)
+    for id in ("n1", "n2"):
+        cluster.start(id, error=b"wrong")
+    wait_until(lambda: all(node.status().state_error for node in cluster.nodes.values()), 60)
+    for id in cluster.members:
+        cluster.start(id, error=b"wrong", changes_version=True)
+    assert QUARANTINE in cluster.settle("n3")
+    assert [id for id in cluster.members if cluster.is_marked(id)] == ["n3"]
+    cluster.repair("n3")
 
 
 def test_node_whose_restart_has_corrected_its_state_passes_a_later_deploy(

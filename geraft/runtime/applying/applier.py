@@ -34,6 +34,7 @@ from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.runtime.snapshots.fetch_room import FetchRoom
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.storage.base import RaftStorage, StoredState
+from geraft.storage.check_record import CheckRecord
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.pool import ThreadPool
 from geraft.threads.queues import CooperativeQueue
@@ -152,7 +153,7 @@ class Applier(WorkerThread):
         costly = CostlyEntries(storage, links, self._pause_for_verdict)
         # The lambdas look up the queue at each call, because start() may replace it.
         self.hash_checker = StateHashChecker(
-            app, extension, storage, self._app_disk, links, lambda ready: self.queue.put(ready), label
+            app, extension, self._app_disk, links, lambda ready: self.queue.put(ready), label
         )
         self.batches = BatchApplier(
             app,
@@ -305,6 +306,12 @@ class Applier(WorkerThread):
         """Continue after the snapshot, which the app has installed. On the applier's thread."""
         if snapshot is not None:
             self._installer.resume_from_snapshot(snapshot)
+
+    def resume_quarantine(self, record: CheckRecord) -> None:
+        """Go on with a quarantine of an earlier run. On the applier's thread, after connect() and before any entry."""
+        index = self._progress.applied_index
+        if self.hash_checker.resume(record, self.cluster_state, index):
+            self._quarantine(index)
 
     def give_up_retries(self) -> None:
         """Stop retrying, as the node ends. The failed entry and all later ones stay in the log. Any thread."""
@@ -543,6 +550,8 @@ class Applier(WorkerThread):
             self._installer.install(work.snapshot)
         except Stopped:
             self._is_dropping = True
+        else:
+            self.hash_checker.forget_difference()  # only now, as a crash could have brought back the app's old files
 
     def _on_state_replaced(self) -> None:
         """Accept entries again, and end a quarantine."""

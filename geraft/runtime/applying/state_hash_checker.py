@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from time import thread_time
@@ -13,13 +12,11 @@ from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
 from geraft.common.versions import HASHED_FIELDS_LEVEL
 from geraft.core.entries import HASH_VERSION_BYTES, EntryId, StateCheck, StateHash, append_state_hash
-from geraft.errors import StorageFailed
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.extension import NodeExtension
-from geraft.storage.base import RaftStorage
-from geraft.storage.newcomer_mark import DivergedMark
+from geraft.storage.check_record import CheckRecord, Difference
 
 log = Logger(__name__)
 
@@ -69,16 +66,15 @@ class StateHashChecker:
         self,
         app: RaftApp,
         extension: NodeExtension,
-        storage: RaftStorage,
         app_disk: AppDisk | None,
         links: NodeLinks,
         on_ready: Callable[[StateHashReady], None],
         label: str,
     ) -> None:
         self._app = app
-        self._storage = storage
-        self._mark: DivergedMark | None = None
-        """The record of the check that has caused the present quarantine."""
+        self._record = CheckRecord()
+        self._contradicted: StateHash | None = None
+        """The majority's hash that has proved the present state wrong."""
         self._has_warned = False
         """Whether the node has logged that it is not compared, since the last check that matched."""
         self._app_disk = app_disk
@@ -112,6 +108,40 @@ class StateHashChecker:
         self._replacements += 1
         self.sound_index = 0
         self._proved = None
+        self._contradicted = None
+
+    def resume(self, record: CheckRecord, cluster_state: ClusterState, index: int) -> bool:
+        """Take over the record of earlier runs. Return whether the restored state after index needs a quarantine.
+
+        A state from before the recorded difference is judged when the replay reaches that check.
+        """
+        self._record = record
+        difference = record.difference
+        if difference is None or index < difference.agreed.index:
+            return False
+        if index > difference.last_index:
+            self.forget_difference()
+            return False
+        return self._is_still_wrong(cluster_state, difference.agreed)
+
+    def _is_still_wrong(self, cluster_state: ClusterState, agreed: StateHash) -> bool:
+        """Judge the state by the check that has caused a quarantine in an earlier run.
+
+        Only the majority's hash ends the quarantine, so a deploy that makes the hashes incomparable does not. There is
+        one exception, without which a forgotten state_hash_version could keep all nodes in quarantine: a node that has
+        matched this check in a still earlier run may have a new version.
+        """
+        own = _hash_at(cluster_state, agreed.index)
+        has_new_version = not self._makes or not agreed.hash.startswith(self._version())
+        has_matched = self._record.matched_index >= agreed.index
+        if (own is not None and own.hash == agreed.hash) or (has_matched and has_new_version):
+            self.forget_difference()
+            return False
+        return True
+
+    def forget_difference(self) -> None:
+        """Record that the state is correct, or has come from another node."""
+        self._record.set_difference(None)
 
     def check(self, cluster_state: ClusterState, check: StateCheck, entry: EntryId) -> None:
         """Compare the state with the majority's hash, and compute the next hash. Raises Diverged and Stopped.
@@ -124,9 +154,13 @@ class StateHashChecker:
             self.full_index = entry.index
             if self._app_disk is not None:
                 self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
-        made = self._make(entry.index, check.full, cluster_state.feature_level)
+        difference = self._record.difference
+        awaited = difference.agreed if difference is not None and difference.agreed.index == entry.index else None
+        made = self._make(entry.index, check.full, cluster_state.feature_level, at_once=awaited is not None)
         if made is not None:
             self._take_and_report(cluster_state, made)
+        if awaited is not None and self._is_still_wrong(cluster_state, awaited):
+            raise Diverged(entry.index - 1)
 
     def take_ready(self, cluster_state: ClusterState, ready: StateHashReady) -> bool:
         """Record a hash from the background, unless it is outdated. Return whether the state needs a quarantine."""
@@ -136,60 +170,37 @@ class StateHashChecker:
         return self._take_and_report(cluster_state, ready.made) and self._links.events.quarantines
 
     def report_divergence(self, index: int, error: str) -> None:
-        """Log and report that the state after index is in quarantine."""
+        """Record, log and report that the state after index is in quarantine."""
+        if self._contradicted is not None and self._record.difference is None:
+            self._record.set_difference(Difference(self._contradicted, index))
         log.error("%s: %s", self._label, error)
         self._links.events.state_diverged(index, self.sound_index, error)
 
     def report_repair(self) -> None:
         """Log that a snapshot has replaced the state that was in quarantine."""
         log.warning("%s: the state was replaced by that of another node", self._label)
-        if self._mark is not None:
-            self._mark.clear()
-            self._mark = None
 
     def is_wrong(self, cluster_state: ClusterState, agreed: StateHash | None) -> bool:
         """Whether this node's state certainly differs from the majority's. agreed: the majority's hash at a check."""
-        own = next(
-            (one for one in cluster_state.state_hashes if agreed is not None and one.index == agreed.index), None
-        )
+        own = None if agreed is None else _hash_at(cluster_state, agreed.index)
         if agreed is None or own is None:
             if agreed is not None and agreed.full:
                 self._proved = agreed
             return False
+        is_proof = own.full and agreed.full
         if own.hash == agreed.hash:
             self.sound_index = max(self.sound_index, agreed.index)
             self._has_warned = False
-        is_proof = own.full and agreed.full
-        differs = self._judge_proof(own, agreed) if is_proof else own.contradicts(agreed)
+            if is_proof and not self.is_advisory:
+                self._record.note_match(agreed.index)
+        differs = own.contradicts(agreed)
         if differs:
             self.differing.append(agreed.index)
+            self._contradicted = agreed if is_proof else None
         elif own.hash != agreed.hash and own.has_other_fields(agreed):
             self.uncompared_index = self.uncompared_index or agreed.index
             self._warn_of_other_fields(agreed.index)
         return differs and is_proof
-
-    def _judge_proof(self, own: StateHash, agreed: StateHash) -> bool:
-        """Return whether the hashes of two whole states differ, or have differed in an earlier run of this node.
-
-        A restart derives a quarantine from the log again. If a deploy has added a field, the hashes can't be compared,
-        and the wrong state would count as correct. A new version of the hash does end the quarantine, because it is the
-        way out for nodes whose hash has changed without one.
-        """
-        differs = own.contradicts(agreed)
-        if not self._links.events.quarantines or self.is_advisory:
-            return differs
-        mark = DivergedMark(self._storage, agreed)
-        with suppress(StorageFailed):  # a full disk must not prevent the quarantine
-            if not mark.is_set():
-                if differs:
-                    mark.set()
-            elif own.hash == agreed.hash:
-                mark.clear()
-            else:
-                differs = own._replace(schemas=b"").contradicts(agreed)
-        if differs:
-            self._mark = mark
-        return differs
 
     def _warn_of_other_fields(self, index: int) -> None:
         if self._links.events.quarantines and not self._has_warned:
@@ -212,14 +223,20 @@ class StateHashChecker:
         self._links.events.state_hashed(made)
         return is_wrong
 
-    def _make(self, index: int, full: bool, level: int) -> StateHash | None:
+    def _make(self, index: int, full: bool, level: int, *, at_once: bool) -> StateHash | None:
         """Return the hash of the app's state after the entry at index; None if it is computed in the background or
-        unavailable. level: the feature level of that entry."""
+        unavailable.
+
+        level: the feature level of that entry.
+        at_once: whether the applier computes the hash itself, even if the app would allow another thread.
+        """
         try:
             if not self._makes:
                 return self._make_advisory(index)
             hash = self._app.state_hash(index, full)
-            if callable(hash):
+            if callable(hash) and at_once:
+                hash = hash()
+            elif callable(hash):
                 self._links.snapshots.run_in_background(
                     partial(self._make_in_background, hash, index, full, level, self._replacements)
                 )
@@ -257,8 +274,11 @@ class StateHashChecker:
             raise TypeError(f"state_hash must return bytes, not {type(hash).__name__}")
         if not 0 < len(hash) <= HASH_BYTES:
             hash = blake2b(hash, digest_size=HASH_BYTES).digest()
-        version = self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")
-        return StateHash(index, version + hash, full, self._schema_checksums() if level >= HASHED_FIELDS_LEVEL else b"")
+        schemas = self._schema_checksums() if level >= HASHED_FIELDS_LEVEL else b""
+        return StateHash(index, self._version() + hash, full, schemas)
+
+    def _version(self) -> bytes:
+        return self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")
 
     def _failed(self, error: Exception) -> None:
         """Log the failure to compute a hash, only once. The only consequence is that the node's state is not
@@ -266,3 +286,8 @@ class StateHashChecker:
         if self._error != (message := f"state_hash raised {error!r}"):
             log.error("%s: the state of this node is not compared with the others'", message, exc_info=error)
             self._error = message
+
+
+def _hash_at(cluster_state: ClusterState, index: int) -> StateHash | None:
+    """Return this node's hash at the check with this index, if it has one."""
+    return next((one for one in cluster_state.state_hashes if one.index == index), None)

@@ -68,6 +68,7 @@ from geraft.runtime.startup.resume import (
 )
 from geraft.runtime.startup.settings import ComponentSettings
 from geraft.storage.base import Identity, RaftStorage, StoredState
+from geraft.storage.check_record import CheckRecord
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
 from geraft.threads.pool import ThreadPool
@@ -412,6 +413,7 @@ class NodeComponents:
 
     def start_extension(self, call_later: CallLater) -> int:
         """Call the extension's on_start, and return its result. On the applier's thread, after connect()."""
+        self.applier.resume_quarantine(CheckRecord(self.storage.path, self.identity))
         view = NodeView(
             label=self.label,
             snapshots_path=self.storage.snapshots_path,
