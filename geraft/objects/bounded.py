@@ -31,7 +31,7 @@ from geraft.objects.values import (
     flat_by_code,
     make_container,
     pack,
-    parts_of,
+    parts_of_all,
     unpack_call,
 )
 
@@ -62,6 +62,7 @@ _BEGINS_CHOSEN_KEY = bytes([*range(0xC7, 0xD9)])
 so that a hash table becomes slow."""
 PLAIN_INTEGERS = range(-(2**63), 2**64)
 """The integers that MessagePack supports natively."""
+_HASH_TABLES = (dict, set, frozenset)
 _SEEDED = (str, bytes)
 """Types whose hashes are randomised in each process."""
 
@@ -196,7 +197,7 @@ def check_parts(packed: bytes, parts: Any) -> None:
     if len(packed) - len(packed.translate(None, _BEGINS_EXTENSION)) <= EQUAL_HASHES_MAX:
         return  # all other types have distinct or randomised hashes
     layer = [parts]
-    while layer := [part for whole in layer for part in parts_of(whole)]:
+    while layer := parts_of_all(layer):
         for part in layer:
-            if isinstance(part, dict | set | frozenset) and len(part) > EQUAL_HASHES_MAX:
+            if isinstance(part, _HASH_TABLES) and len(part) > EQUAL_HASHES_MAX:
                 check_keys(part)

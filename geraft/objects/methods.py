@@ -119,6 +119,7 @@ class Method(Generic[P, R]):
         self.signature = inspect.Signature(parameters, return_annotation=returns)
         self.parameters = tuple(one.name for one in parameters)
         self.required = sum(one.default is one.empty for one in parameters)
+        self._defaults = tuple(one.default for one in parameters)
         self.by_name = tuple(one.name for one in parameters if one.kind is one.KEYWORD_ONLY)
         self.positional = -1 if self.by_name else len(self.parameters)
         """The number of arguments in a call that passes all arguments by position; -1 if the method has keyword-only
@@ -155,6 +156,8 @@ class Method(Generic[P, R]):
         """
         if len(args) == self.positional and not kwargs:
             return args
+        if self.required <= len(args) < self.positional and not kwargs:  # Signature.bind takes ten times as long
+            return (*args, *self._defaults[len(args) :])
         try:
             bound = self.signature.bind(*args, **kwargs)
         except TypeError as error:

@@ -177,6 +177,7 @@ flat_by_code = {code: back for code, _, back in _FLAT.values()}
 _container_by_code = {code: back for code, _, back in _CONTAINERS.values()}
 
 PLAIN = (type(None), bool, int, float, str, bytes)
+_PLAIN_SET = frozenset(PLAIN)
 SUPPORTED_TYPES = (
     "None, bool, int, float, str, bytes, list, dict, tuple, set, frozenset, deque, OrderedDict, Counter, datetime,"
     " date, time, timedelta, Decimal, UUID, and the dataclasses and enums given to geraft.register_type"
@@ -489,11 +490,16 @@ def may_be_deep(packed: bytes) -> bool:
 def is_too_deep(value: Any) -> bool:
     """Return whether containers are nested more than DEPTH_MAX deep. Visits all parts."""
     layer, depth = [value], 0
-    while layer := [part for whole in layer for part in parts_of(whole)]:
+    while layer := parts_of_all(layer):
         depth += 1
         if depth > DEPTH_MAX:
             return True
     return False
+
+
+def parts_of_all(values: Iterable[Any]) -> list[Any]:
+    """Return the direct parts of all these values."""
+    return [part for whole in values if type(whole) not in _PLAIN_SET for part in parts_of(whole)]
 
 
 def parts_of(value: Any) -> Iterable[Any]:

@@ -618,6 +618,17 @@ def test_state_is_copied_less_often_as_it_grows(monkeypatch: pytest.MonkeyPatch)
     assert 0 < sum(written) < 3 * 5000 * 300
 
 
+def test_call_by_position_gets_the_defaults_that_it_leaves_out() -> None:
+    method = geraft.command(lambda self, what, times=1, note="none": None)
+    assert method.bind(("tea",), {}) == ("tea", 1, "none")
+    assert method.bind(("tea", 2), {}) == ("tea", 2, "none")
+    assert method.bind(("tea",), {"note": "hot"}) == ("tea", 1, "hot")
+    assert method.before(2).bind(("tea",), {}) == ("tea", 1)
+    for args in [(), ("tea", 2, "hot", 4)]:
+        with pytest.raises(ArgumentRefused):
+            method.bind(args, {})
+
+
 def test_parameter_added_with_a_default_is_compatible() -> None:
     class Old(geraft.ReplicatedObject, name="Shop"):
         def __init__(self) -> None:

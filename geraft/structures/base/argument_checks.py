@@ -72,7 +72,7 @@ def _keys_of(command: str, given: dict[str, Any]) -> Iterable[tuple[str, Iterabl
 
 def _check_room(held: Any, name: str, keys: Iterable[Any]) -> None:
     items = getattr(held, held.items_attribute, None) if held is not None and held.items_attribute else None
-    if items and not all(has_room(items, key) or key in items for key in keys):
+    if items and not all(has_room(items, key) or key in items for key in keys if type(key) is not str):
         raise TooCostly(f"{name!r} has {EQUAL_HASHES_MAX} other keys with the hash that this one has in Python")
 
 
