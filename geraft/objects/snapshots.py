@@ -56,7 +56,7 @@ class SharedRecord(NamedTuple):
 
     new_type: the type of the container that begins with these items; None if they are added to an earlier record.
     items: in a dict, keys and values alternate. The garbage collector skips a tuple of plain values.
-    size_bytes: the estimated size of the text and bytes among the items.
+    size_bytes: the estimated size of the items.
     """
 
     attribute: str

@@ -238,6 +238,32 @@ def test_values_without_long_texts_are_encoded_once(value: Any, monkeypatch: pyt
     assert b"".join(cluster.app.begin_snapshot()()) == state_of(cluster)
 
 
+@pytest.mark.parametrize(
+    "value", [bytes(2000), {f"field {number}": "text" * 4 for number in range(20)}], ids=["bytes", "records"]
+)
+def test_overwriting_many_small_values_makes_few_copies(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = MemoryCluster(Structures)
+    items = cluster.object().dict("d")
+    items.update(dict.fromkeys(range(4000), value))
+    renew_copy(cluster)
+    undo = cluster.app._undo
+    monkeypatch.setattr(undo, "begin_gradual_copy", begin := Mock(wraps=undo.begin_gradual_copy))
+    for first in range(0, 4000, 20):
+        items.update(dict.fromkeys(range(first, first + 20), value))
+    assert 3 <= begin.call_count <= 8
+
+
+def test_undo_restores_tiny_values_from_the_pieces_of_a_snapshot() -> None:
+    cluster = MemoryCluster(Structures)
+    cluster.object().dict("d").update({key: page(key) if key % 700 == 699 else key for key in range(2000)})
+    cluster.object().list("l").extend(range(2000))
+    renew_copy(cluster)
+    assert cluster.app._undo.shared_copy.own_bytes < 8 * (2 * 2000 + 2000), "references would need this much"
+    before = state_of(cluster)
+    cluster.app._undo.roll_back()
+    assert state_of(cluster) == before
+
+
 def test_large_values_after_many_small_ones_are_encoded_in_small_pieces() -> None:
     cluster = MemoryCluster(Structures)
     cluster.object().list("l").extend([*range(300), *map(page, range(PAGES))])

@@ -37,6 +37,11 @@ SHARED_BYTES_DIVISOR = 32
 
 Until then the node keeps the commands, and the values that they have replaced. Each takes about that share of memory.
 """
+SMALL_VALUES_DIVISOR = 8
+"""Like SHARED_BYTES_DIVISOR, for small values. A copy takes time for each value, so that of many values is made less
+often."""
+SMALL_VALUES_FACTOR = 16
+"""SMALL_VALUES_DIVISOR postpones the next copy by at most this many times the memory of the copy's references."""
 EXACT_COPY_BYTES_MAX = 4 * 1024 * 1024
 """Maximum size of a state whose copy in memory is an ExactCopy. A larger state is encoded only once for both the copy
 and a snapshot."""
@@ -211,7 +216,9 @@ class StateCopier:
         """Set when the next copy is due. since_bytes: the size of the commands that this copy has replaced."""
         self.state_bytes = _size_of(copy) + self._undo.variables_bytes
         shared_bytes = copy.shared_bytes if isinstance(copy, SharedCopy) else 0
-        by_size_bytes = 2 * (self.state_bytes - shared_bytes) + shared_bytes // SHARED_BYTES_DIVISOR
+        own_bytes = self.state_bytes - shared_bytes
+        by_count_bytes = min(SMALL_VALUES_FACTOR * own_bytes, shared_bytes // SMALL_VALUES_DIVISOR)
+        by_size_bytes = 2 * own_bytes + max(by_count_bytes, shared_bytes // SHARED_BYTES_DIVISOR)
         self.renew_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), by_size_bytes)
 
     # Copying at once

@@ -35,7 +35,7 @@ class SharedCopy:
         self.own_bytes = len(context)
         """The memory that the copy needs in addition to the state."""
         self.shared_bytes = 0
-        """The size of the text and bytes that the copy shares with the state."""
+        """The estimated size of the values that the copy shares with the state."""
 
     def add(self, part: SnapshotPart) -> None:
         """Add the part, if it belongs to the copy."""

@@ -15,7 +15,7 @@ from msgpack import Packer
 
 from geraft.objects.snapshots import ADD, SET, EncodedPiece, SharedRecord, SnapshotPart
 from geraft.objects.values import pack
-from geraft.structures.base.value_sizes import are_immutable, estimate_text_bytes, has_parts, text_bytes
+from geraft.structures.base.value_sizes import are_immutable, estimate_bytes, has_parts, text_bytes
 
 PIECE_BYTES = 64 * 1024
 """Approximate size in bytes of one encoded piece of a snapshot, if the piece holds many items."""
@@ -30,6 +30,11 @@ SMALL_VALUE_BYTES = 128
 """Maximum average size of the Python objects in a piece that a snapshot keeps in memory until it is stored.
 
 Such a piece is small beside these objects. Other pieces are encoded twice instead, which mostly copies long texts.
+"""
+TINY_VALUE_BYTES = 12
+"""Maximum average size of the encoded keys and values in a record whose encoding a snapshot also gives to the copy.
+
+References would save no memory there, and would take as long to make as the encoding.
 """
 SHARED_BYTES_MIN = 4096
 """Size of the text and bytes from which a dict or list is shared although it has no more than ITEMS_FIRST items."""
@@ -81,12 +86,15 @@ class SnapshotItems:
 
     def _parts_of_record(self, action: str, items: list[Any]) -> Generator[SnapshotPart, None, int]:
         """Yield the parts of one record, and return the size of its encoding; 0 if it was not encoded."""
-        size_bytes = estimate_text_bytes(items)
+        size_bytes = estimate_bytes(items)
         is_shared = not self._may_change or are_immutable(items)
+        is_one_piece = action == ADD and size_bytes <= PIECE_BYTES_MAX
         encoded_bytes = 0
         if self._encodes or not is_shared:
-            for piece in self._encode(action, items, size_bytes):
+            for piece in self._encode(action, items, is_one_piece):
                 encoded_bytes += len(piece.encoded)
+                if is_one_piece and encoded_bytes <= TINY_VALUE_BYTES * len(items):
+                    is_shared = False
                 yield piece if is_shared else piece.encoded
         if is_shared:
             yield SharedRecord(self._attribute, self._kind if action == SET else None, tuple(items), size_bytes)
@@ -94,9 +102,9 @@ class SnapshotItems:
             self.hash += self._hash_of(items)
         return encoded_bytes
 
-    def _encode(self, action: str, items: list[Any], size_bytes: int) -> Iterator[EncodedPiece]:
+    def _encode(self, action: str, items: list[Any], is_one_piece: bool) -> Iterator[EncodedPiece]:
         """Yield a record as one piece; or as a piece for each key and value, if these may be large."""
-        if action == ADD and size_bytes <= PIECE_BYTES_MAX:
+        if is_one_piece:
             record = [ADD, self._attribute, items]
             yield _piece_of(pack(record), record, items)
             return

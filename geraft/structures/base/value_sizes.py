@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from itertools import chain, islice
+from sys import getsizeof
 from typing import Any
 
 from geraft.objects.values import PLAIN, parts_of
@@ -21,6 +22,7 @@ SAMPLED_VALUES_MIN = 128
 TEXTS = frozenset({str, bytes})
 SCALARS = frozenset(PLAIN)
 SEQUENCES = frozenset({tuple, list})
+CONTAINERS = SEQUENCES | {dict}
 
 
 def text_bytes(values: Collection[Any]) -> int:
@@ -38,9 +40,12 @@ def text_bytes(values: Collection[Any]) -> int:
     return size_bytes
 
 
-def estimate_text_bytes(values: Sequence[Any]) -> int:
-    """Like text_bytes, but look only at a sample if the values are many."""
-    return text_bytes(values) if len(values) < SAMPLED_VALUES_MIN else SAMPLE_STEP * text_bytes(values[::SAMPLE_STEP])
+def estimate_bytes(values: Sequence[Any]) -> int:
+    """Like text_bytes, but add the memory of long containers, and look only at a sample if the values are many."""
+    step = 1 if len(values) < SAMPLED_VALUES_MIN else SAMPLE_STEP
+    sample = values[::step]
+    sizes = [getsizeof(value) for value in sample if type(value) in CONTAINERS and len(value) > PARTS_MAX]
+    return step * (text_bytes(sample) + sum(sizes))
 
 
 def has_parts(values: list[Any], count: int) -> bool:
