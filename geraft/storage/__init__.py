@@ -26,11 +26,11 @@ identity_file.py   a copy of a store's identity, for other processes
 app_record.py      the name of the app that runs on a log
 lease_file.py      the node's read lease, for other processes
 newcomer_mark.py   the file that marks a store whose node is not a full member yet
-check_record.py    the file that keeps a quarantine through a restart
 set_aside.py       keeps an outdated store, or the files of another log, in a subdirectory
 transitions.py     the effect of each operation on the state of a store
 state_encoding.py  that state as protobuf
 write_numbers.py   numbers in a write-ahead log, which reveal lost writes
+quarantine_record.py  the file that keeps a quarantine through a restart
 formats.py         format versions: which ones this release opens, and when earlier releases must refuse a store
 """
 

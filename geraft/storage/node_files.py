@@ -17,7 +17,7 @@ STORE_SUFFIXES = (
     ".learner",
     ".deferred",
     ".superseded",
-    ".checked",
+    ".diverged",
     ".spared",
     "-wal",
     "-shm",

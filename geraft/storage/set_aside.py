@@ -37,7 +37,7 @@ LOG_SUFFIXES = (
     ".learner",
     ".deferred",
     ".superseded",
-    ".checked",
+    ".diverged",
     ".commit",
     ".spared",
 )

@@ -17,7 +17,6 @@ from geraft.kv import KeyValueApp, put
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 from geraft.simple import to_raft_app
-from geraft.storage.check_record import CheckRecord
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
@@ -49,6 +48,7 @@ class Cluster:
         self.directory = directory
         self.members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
         self.nodes: dict[str, RaftNode] = {}
+        self.check_entries = EVERY
 
     def start(
         self,
@@ -63,7 +63,7 @@ class Cluster:
             self.nodes[id].stop()
         app = DeployedApp(error, release, is_slow)
         app.state_hash_version = int(changes_version)
-        config = dataclasses.replace(QUICK, state_check_entries=EVERY, leader_priority=int(id != "n3"))
+        config = dataclasses.replace(QUICK, state_check_entries=self.check_entries, leader_priority=int(id != "n3"))
         (self.directory / id).mkdir(exist_ok=True)
         storage = SqliteStorage(str(self.directory / id / "log.db"))
         with pytest.MonkeyPatch.context() as patches:  # the node keeps this function
@@ -89,10 +89,7 @@ class Cluster:
                 session.apply(put("key", b"value"), timeout_seconds=60)
 
     def is_marked(self, id: str) -> bool:
-        return self.record(id).difference is not None
-
-    def record(self, id: str) -> CheckRecord:
-        return CheckRecord(str(self.directory / id / "log.db"), self.nodes[id]._runtime.parts.identity)
+        return (self.directory / id / "log.db.diverged").exists()
 
     def ask_for_snapshot(self, id: str) -> None:
         asked = CliRunner().invoke(main, ["snapshot", self.members[id]])
@@ -153,10 +150,50 @@ def test_rule_17_snapshot_that_lacks_the_hash_does_not_end_the_quarantine(
     wait_until(lambda: cluster.nodes["n3"].status().state_error, 60)
     cluster.start("n3", error=b"wrong", changes_version=True)
     assert QUARANTINE in cluster.nodes["n3"].status().state_error
+    cluster.repair("n3")
+
+
+def test_rule_17_node_that_may_have_stored_a_wrong_state_starts_in_quarantine(new_cluster: Cluster) -> None:
+    """The snapshot is older than the first check. Without the others, the node never replays up to that check."""
+    cluster = new_cluster
+    cluster.check_entries = 0
+    for id in cluster.members:
+        cluster.start(id)
+    with cluster.nodes["n1"].session() as session:
+        session.apply(put("key", b"value"), timeout_seconds=60)
+    wait_until(lambda: cluster.nodes["n3"].status().last_applied, 60)
+    cluster.ask_for_snapshot("n3")
+    cluster.check_entries = EVERY
+    for id in reversed(cluster.members):
+        cluster.start(id, error=b"wrong" if id == "n3" else b"")
+    wait_until(lambda: cluster.settle("n3"), 60)
+    for node in cluster.nodes.values():
+        node.stop()
+    cluster.start("n3")
+    assert QUARANTINE in cluster.nodes["n3"].status().state_error
+    for id in ("n1", "n2"):
+        cluster.start(id)
+    cluster.repair("n3")
+
+
+def test_node_is_repaired_although_its_app_is_not_ready_for_a_snapshot(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So it is with databases whose files are ahead of the replay."""
+    monkeypatch.setattr(cluster.nodes["n3"]._runtime.parts.extension, "before_snapshot", lambda: False)
+    cluster.repair("n3")
+
+
+def test_restart_ends_the_quarantine_of_an_app_that_has_no_hash_in_its_replay(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DeployedApp, "state_hash", lambda self, entry_index, anew: None)
+    cluster.start("n3")
+    assert not cluster.settle("n3") and not cluster.is_marked("n3")
 
 
 def test_crash_right_after_the_repair_does_not_bring_the_quarantine_back(cluster: Cluster) -> None:
-    path = cluster.directory / "n3" / "log.db.checked"
+    path = cluster.directory / "n3" / "log.db.diverged"
     wait_until(lambda: cluster.is_marked("n3"), 60)
     before_repair = path.read_bytes()
     cluster.repair("n3")
@@ -167,8 +204,7 @@ def test_crash_right_after_the_repair_does_not_bring_the_quarantine_back(cluster
 
 
 def test_new_version_frees_the_majority_after_a_deploy_that_has_forgotten_it(cluster: Cluster) -> None:
-    for id in ("n1", "n2"):
-        wait_until(lambda id=id: cluster.record(id).matched_index, 60)
+    cluster.settle("n2")
     for id in ("n1", "n2"):
         cluster.start(id, error=b"wrong")
     wait_until(lambda: all(node.status().state_error for node in cluster.nodes.values()), 60)

@@ -34,7 +34,7 @@ from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.runtime.snapshots.fetch_room import FetchRoom
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.storage.check_record import CheckRecord
+from geraft.storage.quarantine_record import QuarantineRecord
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.pool import ThreadPool
 from geraft.threads.queues import CooperativeQueue
@@ -307,10 +307,13 @@ class Applier(WorkerThread):
         if snapshot is not None:
             self._installer.resume_from_snapshot(snapshot)
 
-    def resume_quarantine(self, record: CheckRecord) -> None:
-        """Go on with a quarantine of an earlier run. On the applier's thread, after connect() and before any entry."""
+    def resume_quarantine(self, record: QuarantineRecord, last_index: int) -> None:
+        """Go on with a quarantine of an earlier run. On the applier's thread, after connect() and before any entry.
+
+        last_index: the last entry of the log.
+        """
         index = self._progress.applied_index
-        if self.hash_checker.resume(record, self.cluster_state, index):
+        if self.hash_checker.resume(record, index, last_index):
             self._quarantine(index)
 
     def give_up_retries(self) -> None:

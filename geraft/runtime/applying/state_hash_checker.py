@@ -16,7 +16,7 @@ from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.extension import NodeExtension
-from geraft.storage.check_record import CheckRecord, Difference
+from geraft.storage.quarantine_record import Difference, QuarantineRecord
 
 log = Logger(__name__)
 
@@ -72,7 +72,9 @@ class StateHashChecker:
         label: str,
     ) -> None:
         self._app = app
-        self._record = CheckRecord()
+        self._record = QuarantineRecord()
+        self._resumed_index = 0
+        """The last entry of the log at the start of the node."""
         self._contradicted: StateHash | None = None
         """The majority's hash that has proved the present state wrong."""
         self._has_warned = False
@@ -110,38 +112,28 @@ class StateHashChecker:
         self._proved = None
         self._contradicted = None
 
-    def resume(self, record: CheckRecord, cluster_state: ClusterState, index: int) -> bool:
-        """Take over the record of earlier runs. Return whether the restored state after index needs a quarantine.
+    def resume(self, record: QuarantineRecord, applied_index: int, last_index: int) -> bool:
+        """Take over the record of an earlier run. Return whether the restored state needs a quarantine.
 
-        A state from before the recorded difference is judged when the replay reaches that check.
+        A state that was stored before it went wrong is judged when its replay reaches the check that has failed.
+
+        applied_index: the last entry in the restored state.
+        last_index: the last entry of the log.
         """
         self._record = record
+        self._resumed_index = last_index
         difference = record.difference
-        if difference is None or index < difference.agreed.index:
+        if difference is None or applied_index <= difference.sound_index:
             return False
-        if index > difference.last_index:
-            self.forget_difference()
+        if applied_index > difference.last_index:
+            record.clear()
             return False
-        return self._is_still_wrong(cluster_state, difference.agreed)
-
-    def _is_still_wrong(self, cluster_state: ClusterState, agreed: StateHash) -> bool:
-        """Judge the state by the check that has caused a quarantine in an earlier run.
-
-        Only the majority's hash ends the quarantine, so a deploy that makes the hashes incomparable does not. There is
-        one exception, without which a forgotten state_hash_version could keep all nodes in quarantine: a node that has
-        matched this check in a still earlier run may have a new version.
-        """
-        own = _hash_at(cluster_state, agreed.index)
-        has_new_version = not self._makes or not agreed.hash.startswith(self._version())
-        has_matched = self._record.matched_index >= agreed.index
-        if (own is not None and own.hash == agreed.hash) or (has_matched and has_new_version):
-            self.forget_difference()
-            return False
+        self.sound_index = difference.sound_index
         return True
 
     def forget_difference(self) -> None:
-        """Record that the state is correct, or has come from another node."""
-        self._record.set_difference(None)
+        """Record that the state has come from another node."""
+        self._record.clear()
 
     def check(self, cluster_state: ClusterState, check: StateCheck, entry: EntryId) -> None:
         """Compare the state with the majority's hash, and compute the next hash. Raises Diverged and Stopped.
@@ -155,12 +147,17 @@ class StateHashChecker:
             if self._app_disk is not None:
                 self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
         difference = self._record.difference
-        awaited = difference.agreed if difference is not None and difference.agreed.index == entry.index else None
-        made = self._make(entry.index, check.full, cluster_state.feature_level, at_once=awaited is not None)
+        if difference is not None and difference.check_index != entry.index:
+            difference = None
+        made = self._make(entry.index, check.full, cluster_state.feature_level, at_once=difference is not None)
         if made is not None:
             self._take_and_report(cluster_state, made)
-        if awaited is not None and self._is_still_wrong(cluster_state, awaited):
-            raise Diverged(entry.index - 1)
+        if difference is not None:
+            # Unlike in a comparison of two nodes, another version or other fields excuse no difference. An app has no
+            # hash if its files are ahead of the replay; the check that follows each start then compares its state.
+            if made is not None and not self.is_advisory and made.hash != difference.agreed_hash:
+                raise Diverged(entry.index - 1)
+            self._record.clear()
 
     def take_ready(self, cluster_state: ClusterState, ready: StateHashReady) -> bool:
         """Record a hash from the background, unless it is outdated. Return whether the state needs a quarantine."""
@@ -170,9 +167,15 @@ class StateHashChecker:
         return self._take_and_report(cluster_state, ready.made) and self._links.events.quarantines
 
     def report_divergence(self, index: int, error: str) -> None:
-        """Record, log and report that the state after index is in quarantine."""
-        if self._contradicted is not None and self._record.difference is None:
-            self._record.set_difference(Difference(self._contradicted, index))
+        """Record, log and report that the state after index is in quarantine.
+
+        A check from before the start is not recorded, because this node may have been part of its majority. So a deploy
+        that changes the hash by mistake leaves a majority without records, which the next deploy can free.
+        """
+        agreed = self._contradicted
+        if agreed is not None and agreed.index > self._resumed_index:
+            sound_index = min(self.sound_index, agreed.index - 1)
+            self._record.set(Difference(sound_index, agreed.index, agreed.hash, index))
         log.error("%s: %s", self._label, error)
         self._links.events.state_diverged(index, self.sound_index, error)
 
@@ -182,7 +185,9 @@ class StateHashChecker:
 
     def is_wrong(self, cluster_state: ClusterState, agreed: StateHash | None) -> bool:
         """Whether this node's state certainly differs from the majority's. agreed: the majority's hash at a check."""
-        own = None if agreed is None else _hash_at(cluster_state, agreed.index)
+        own = next(
+            (one for one in cluster_state.state_hashes if agreed is not None and one.index == agreed.index), None
+        )
         if agreed is None or own is None:
             if agreed is not None and agreed.full:
                 self._proved = agreed
@@ -191,8 +196,6 @@ class StateHashChecker:
         if own.hash == agreed.hash:
             self.sound_index = max(self.sound_index, agreed.index)
             self._has_warned = False
-            if is_proof and not self.is_advisory:
-                self._record.note_match(agreed.index)
         differs = own.contradicts(agreed)
         if differs:
             self.differing.append(agreed.index)
@@ -274,11 +277,8 @@ class StateHashChecker:
             raise TypeError(f"state_hash must return bytes, not {type(hash).__name__}")
         if not 0 < len(hash) <= HASH_BYTES:
             hash = blake2b(hash, digest_size=HASH_BYTES).digest()
-        schemas = self._schema_checksums() if level >= HASHED_FIELDS_LEVEL else b""
-        return StateHash(index, self._version() + hash, full, schemas)
-
-    def _version(self) -> bytes:
-        return self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")
+        version = self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")
+        return StateHash(index, version + hash, full, self._schema_checksums() if level >= HASHED_FIELDS_LEVEL else b"")
 
     def _failed(self, error: Exception) -> None:
         """Log the failure to compute a hash, only once. The only consequence is that the node's state is not
@@ -286,8 +286,3 @@ class StateHashChecker:
         if self._error != (message := f"state_hash raised {error!r}"):
             log.error("%s: the state of this node is not compared with the others'", message, exc_info=error)
             self._error = message
-
-
-def _hash_at(cluster_state: ClusterState, index: int) -> StateHash | None:
-    """Return this node's hash at the check with this index, if it has one."""
-    return next((one for one in cluster_state.state_hashes if one.index == index), None)

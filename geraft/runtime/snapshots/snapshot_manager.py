@@ -498,7 +498,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 self._postponed.append(take_state)
         if is_storing:
             return True
-        if self._extension.before_snapshot():
+        if self._applier.state_error or self._extension.before_snapshot():  # in quarantine, the app never gets ready
             return False
         self.queue.put(partial(self._ask_again, take_state))
         return True

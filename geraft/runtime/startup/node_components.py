@@ -68,7 +68,7 @@ from geraft.runtime.startup.resume import (
 )
 from geraft.runtime.startup.settings import ComponentSettings
 from geraft.storage.base import Identity, RaftStorage, StoredState
-from geraft.storage.check_record import CheckRecord
+from geraft.storage.quarantine_record import QuarantineRecord
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
 from geraft.threads.pool import ThreadPool
@@ -413,7 +413,10 @@ class NodeComponents:
 
     def start_extension(self, call_later: CallLater) -> int:
         """Call the extension's on_start, and return its result. On the applier's thread, after connect()."""
-        self.applier.resume_quarantine(CheckRecord(self.storage.path, self.identity))
+        record = QuarantineRecord(self.storage.path, self.identity)
+        if record.difference is not None:
+            self.events.is_open = True  # the report of a quarantine waits in the inbox until the loop runs
+        self.applier.resume_quarantine(record, self.raft.log.last_entry.index)
         view = NodeView(
             label=self.label,
             snapshots_path=self.storage.snapshots_path,
