@@ -168,10 +168,12 @@ class StateHashed:
 class AppStateDiverged:
     """The app's state differs from that of a majority.
 
-    The app has applied all entries up to `index`, and receives no further entries.
+    The app has applied all entries up to `index`, and receives no further entries. In an earlier run, the wrong state
+    may have applied more, up to `last_wrong_index`. The app's files may reflect those entries.
     """
 
     index: int
+    last_wrong_index: int = 0
 
 
 StateDiverged = AppStateDiverged

@@ -25,7 +25,7 @@ def begin(raft: RaftState, diverged: AppStateDiverged) -> None:
     if diverged.index < raft.app.installed_index:
         return  # a snapshot that replaces the wrong state is being installed
     raft.last_applied = max(raft.last_applied, diverged.index)
-    raft.app.diverge(raft.last_applied)
+    raft.app.diverge(raft.last_applied, diverged.last_wrong_index)
     raft.checks.drop_hashes()
     leader = raft.leadership
     if leader is not None and leader.transfer is None:

@@ -44,7 +44,7 @@ def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
     if replication.detect_lost_entries(raft, message.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
     wanted = message.last_entry
-    renews = raft.app.wants_replacement and wanted.index > raft.last_applied
+    renews = raft.app.wants_replacement and wanted.index > raft.app.last_wrong_index
     if renews and raft.snapshots.fetching is not None and raft.snapshots.fetching.leader == message.sender:
         return  # a newer one would do as well, but the fetch might never end if more follow
     if raft.agrees(wanted) and not renews:

@@ -178,9 +178,16 @@ MUTATIONS = (
     Mutation(
         "a diverged state is replaced by any snapshot",
         "snapshot_fetching.py",
-        "    renews = raft.app.wants_replacement and wanted.index > raft.last_applied",
+        "    renews = raft.app.wants_replacement and wanted.index > raft.app.last_wrong_index",
         "    renews = raft.app.wants_replacement",
         ("test_rule_17_diverged_state_is_replaced_by_a_later_snapshot_on_request",),
+    ),
+    Mutation(
+        "the entries that a wrong state has applied in an earlier run are forgotten",
+        "quarantine.py",
+        "diverge(raft.last_applied, diverged.last_wrong_index)",
+        "diverge(raft.last_applied)",
+        ("test_rule_17_replacement_is_later_than_the_wrong_state_of_an_earlier_run",),
     ),
     Mutation(
         "every heartbeat reply of a diverged follower creates a snapshot",

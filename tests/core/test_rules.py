@@ -2481,6 +2481,15 @@ def test_rule_17_diverged_state_is_replaced_by_a_later_snapshot_on_request() -> 
     assert [apply.first_index for apply in only(effects, Apply)] == [5]
 
 
+def test_rule_17_replacement_is_later_than_the_wrong_state_of_an_earlier_run() -> None:
+    raft = following(2, 2, 2)
+    step(raft, AppStateDiverged(index=0, last_wrong_index=3))
+    step(raft, ReplaceDivergedState())
+    assert answer_of(step(raft, from_peer(Heartbeat, term=3, commit_index=1, round=1))).state_wanted_from == 4
+    assert not only(step(raft, offer(2, 3)), FetchSnapshot)
+    assert only(step(raft, offer(2, 4)), FetchSnapshot)
+
+
 def answer_of(effects: list[Effect]) -> HeartbeatReply:
     replies = [send.message for persist in only(effects, Persist) for send in persist.then]
     (reply,) = [*sent(effects, HeartbeatReply), *(reply for reply in replies if isinstance(reply, HeartbeatReply))]

@@ -163,10 +163,15 @@ def test_rule_17_node_that_may_have_stored_a_wrong_state_starts_in_quarantine(ne
         session.apply(put("key", b"value"), timeout_seconds=60)
     wait_until(lambda: cluster.nodes["n3"].status().last_applied, 60)
     cluster.ask_for_snapshot("n3")
+    with cluster.nodes["n1"].session() as session:
+        session.apply(put("key", b"later"), timeout_seconds=60)
+    cluster.ask_for_snapshot("n1")
+    cluster.ask_for_snapshot("n2")
     cluster.check_entries = EVERY
     for id in reversed(cluster.members):
         cluster.start(id, error=b"wrong" if id == "n3" else b"")
     wait_until(lambda: cluster.settle("n3"), 60)
+    last_wrong_index = cluster.nodes["n3"].status().last_applied
     for node in cluster.nodes.values():
         node.stop()
     cluster.start("n3")
@@ -174,6 +179,8 @@ def test_rule_17_node_that_may_have_stored_a_wrong_state_starts_in_quarantine(ne
     for id in ("n1", "n2"):
         cluster.start(id)
     cluster.repair("n3")
+    # The node's files may hold outcomes of the wrong state, which the replay after an older snapshot would contradict.
+    wait_until(lambda: cluster.nodes["n3"].status().snapshot_index > last_wrong_index, 60)
 
 
 def test_node_is_repaired_although_its_app_is_not_ready_for_a_snapshot(
@@ -184,12 +191,16 @@ def test_node_is_repaired_although_its_app_is_not_ready_for_a_snapshot(
     cluster.repair("n3")
 
 
-def test_restart_ends_the_quarantine_of_an_app_that_has_no_hash_in_its_replay(
+def test_rule_17_replay_that_gives_no_hash_does_not_end_the_quarantine(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(DeployedApp, "state_hash", lambda self, entry_index, anew: None)
-    cluster.start("n3")
-    assert not cluster.settle("n3") and not cluster.is_marked("n3")
+    """Databases have no hash while their files are ahead of the replay."""
+    hash_of = DeployedApp.state_hash
+    monkeypatch.setattr(
+        DeployedApp, "state_hash", lambda self, index, anew: None if anew else hash_of(self, index, anew)
+    )
+    cluster.start("n3", error=b"wrong")
+    assert QUARANTINE in cluster.settle("n3")
 
 
 def test_crash_right_after_the_repair_does_not_bring_the_quarantine_back(cluster: Cluster) -> None:

@@ -25,6 +25,7 @@ class AppHandOver:
         "edited_index",
         "handed_index",
         "installed_index",
+        "last_wrong_index",
         "pending",
         "pending_bytes",
         "wants_replacement",
@@ -39,6 +40,7 @@ class AppHandOver:
         self.edited_index = edited_index
         # Whether the app's state differs from that of a majority. It then receives no entries (quarantine.py).
         self.diverged = False
+        self.last_wrong_index = 0  # a state that replaces the wrong one must be of a later entry
         self.wants_replacement = False  # the state of another server is to replace ours; implies `diverged`
 
     def hand_next(self, log: Log, commit_index: int, bytes_max: int) -> Apply:
@@ -64,9 +66,10 @@ class AppHandOver:
         while pending and pending[0][0] <= index:
             self.pending_bytes -= pending.popleft()[1]
 
-    def diverge(self, applied_index: int) -> None:
+    def diverge(self, applied_index: int, last_wrong_index: int = 0) -> None:
         """Record that the app's state is wrong. The app drops the entries that it has received after applied_index."""
         self.diverged = True
+        self.last_wrong_index = max(applied_index, last_wrong_index)
         self.pending.clear()
         self.pending_bytes = 0
         self.handed_index = applied_index

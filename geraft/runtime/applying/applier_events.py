@@ -95,13 +95,10 @@ class NodeApplierEvents(ApplierEvents):
     def state_hashed(self, made: StateHash) -> None:
         self._events.put_without_waking(StateHashed(made=made, seconds=self._hash_checker.seconds))
 
-    def state_diverged(self, index: int, sound_index: int, error: str) -> None:
-        """Quarantine the app's state, and mark the snapshots that were made after sound_index as damaged.
-
-        sound_index: the index of the last state check at which the state matched the majority's.
-        """
-        self._events.put(AppStateDiverged(index=index))
-        self._catalogue.distrust(sound_index, index)
+    def state_diverged(self, index: int, sound_index: int, last_wrong_index: int, error: str) -> None:
+        """Quarantine the app's state, and mark the snapshots that were made after sound_index as damaged."""
+        self._events.put(AppStateDiverged(index=index, last_wrong_index=last_wrong_index))
+        self._catalogue.distrust(sound_index, last_wrong_index)
         self._dispatcher.send(signals.state_diverged, index=index, error=error)
 
     def state_damaged(self, index: int, error: str) -> None:

@@ -47,8 +47,12 @@ class ApplierEvents:
     def state_hashed(self, made: StateHash) -> None:
         """A hash of the state was computed."""
 
-    def state_diverged(self, index: int, sound_index: int, error: str) -> None:
-        """The state after index differs from the majority's. sound_index: the index of the last check that matched."""
+    def state_diverged(self, index: int, sound_index: int, last_wrong_index: int, error: str) -> None:
+        """The state after index differs from the majority's.
+
+        sound_index: the index of the last check that matched.
+        last_wrong_index: the last entry that the wrong state has applied, in this run or an earlier one.
+        """
 
     def state_damaged(self, index: int, error: str) -> None:
         """The files of the state after index are damaged, so the state of another member has to replace it."""

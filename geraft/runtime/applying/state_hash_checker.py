@@ -153,9 +153,8 @@ class StateHashChecker:
         if made is not None:
             self._take_and_report(cluster_state, made)
         if difference is not None:
-            # Unlike in a comparison of two nodes, another version or other fields excuse no difference. An app has no
-            # hash if its files are ahead of the replay; the check that follows each start then compares its state.
-            if made is not None and not self.is_advisory and made.hash != difference.agreed_hash:
+            # Unlike in a comparison of two nodes, a hash that is missing or of another version is no excuse.
+            if made is None or made.hash != difference.agreed_hash:
                 raise Diverged(entry.index - 1)
             self._record.clear()
 
@@ -176,8 +175,10 @@ class StateHashChecker:
         if agreed is not None and agreed.index > self._resumed_index:
             sound_index = min(self.sound_index, agreed.index - 1)
             self._record.set(Difference(sound_index, agreed.index, agreed.hash, index))
+        difference = self._record.difference
+        last_wrong_index = index if difference is None else max(index, difference.last_index)
         log.error("%s: %s", self._label, error)
-        self._links.events.state_diverged(index, self.sound_index, error)
+        self._links.events.state_diverged(index, self.sound_index, last_wrong_index, error)
 
     def report_repair(self) -> None:
         """Log that a snapshot has replaced the state that was in quarantine."""
