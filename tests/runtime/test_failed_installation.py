@@ -23,6 +23,7 @@ pytestmark = pytest.mark.slow
 
 CONFIG = replace(QUICK, trailing_entries=0, apply_retry_seconds=0.01, apply_retry_max_seconds=0.02)
 WAIT_SECONDS = 60
+NO_CHANGE = b"no change"
 
 
 class Pair(SimpleRaftApp):
@@ -32,7 +33,8 @@ class Pair(SimpleRaftApp):
         self.halfway = halfway
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
-        self.numbers = self.numbers[0] + 1, self.numbers[1] + 1
+        if request != NO_CHANGE:
+            self.numbers = self.numbers[0] + 1, self.numbers[1] + 1
         return b""
 
     def process_read(self, request: bytes) -> bytes:
@@ -72,6 +74,8 @@ def cluster() -> Iterator[Cluster]:
     session = others[0].session()
     for _ in range(3):
         session.apply(b"")
+    for _ in range(3):  # all snapshots hold "3 3", because the leader may keep to its offer of an earlier one
+        session.apply(NO_CHANGE)
         take_snapshots(*others)
     wait_until_idle(*others)
     yield cluster
