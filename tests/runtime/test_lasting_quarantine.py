@@ -114,6 +114,7 @@ def cluster(new_cluster: Cluster) -> Cluster:
     for id in new_cluster.members:
         new_cluster.start(id, error=b"wrong" if id == "n3" else b"")
     wait_until(lambda: new_cluster.settle("n3"), 60)
+    wait_until(lambda: new_cluster.is_marked("n3"), 60)  # the node stops its reads before it writes the file
     return new_cluster
 
 
@@ -205,7 +206,6 @@ def test_rule_17_replay_that_gives_no_hash_does_not_end_the_quarantine(
 
 def test_crash_right_after_the_repair_does_not_bring_the_quarantine_back(cluster: Cluster) -> None:
     path = cluster.directory / "n3" / "log.db.diverged"
-    wait_until(lambda: cluster.is_marked("n3"), 60)
     before_repair = path.read_bytes()
     cluster.repair("n3")
     cluster.nodes.pop("n3").stop()
