@@ -311,7 +311,8 @@ def _start_leading(raft: RaftState) -> None:
 def answer_timeout_now(raft: RaftState, request: TimeoutNow) -> None:
     """Start the election that the leader of our term requested (3.10), without a pause or a pre-vote.
 
-    A server in quarantine starts no election, as it would only have to transfer leadership again.
+    A server in quarantine starts no election, as it would only have to transfer leadership again. A server on
+    probation does start one, because a leader in quarantine can't check the states.
     """
-    if request.sender == raft.leader_id and may_campaign(raft) and not raft.app.diverged:
+    if request.sender == raft.leader_id and may_campaign(raft) and not raft.app.halted:
         start_vote(raft, forced_by=request.sender)

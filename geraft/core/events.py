@@ -181,6 +181,11 @@ StateDiverged = AppStateDiverged
 
 
 @frozen_dataclass
+class ProbationPassed:
+    """The app's state, which was in quarantine before the start, has matched that of a majority."""
+
+
+@frozen_dataclass
 class ReplaceDivergedState:
     """Replace the diverged state with a snapshot of another server."""
 
@@ -397,6 +402,7 @@ Event = (
     | AppCodeEdited
     | StateHashed
     | AppStateDiverged
+    | ProbationPassed
     | ReplaceDivergedState
     | LogRetentionChanged
     | AbsenceAllowed

@@ -50,7 +50,7 @@ def check_server(raft: RaftState) -> None:
                 f"{raft.id}: the log starts after {base_index}, but the newest durable snapshot is of {recorded}"
             )
     fetching = raft.snapshots.fetching
-    if fetching is not None and fetching.last_entry.index <= raft.commit_index and not raft.app.diverged:
+    if fetching is not None and fetching.last_entry.index <= raft.commit_index and not raft.app.halted:
         raise InvariantBroken(f"{raft.id}: fetches a snapshot of committed entries")
     if base_index > 0 and not log.configurations:
         raise InvariantBroken(f"{raft.id}: the configuration in force was cut off with the log")

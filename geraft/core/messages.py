@@ -176,6 +176,7 @@ class HeartbeatReply(RaftMessage):
     lease_asked_us: a request for a read lease, as the time of the sender's monotonic clock from which the lease counts.
     It is 0 if the sender wants no read lease, and then it holds none.
     wants_state_check: whether the sender has restarted, and has not hashed its state at a new state check since.
+    on_probation: whether the sender was in quarantine before its restart, and waits for a check of whole states.
     """
 
     round: int
@@ -192,6 +193,7 @@ class HeartbeatReply(RaftMessage):
     disk_space: tuple[int, int, int, int, int] = (0, 0, 0, 0, 0)
     lease_asked_us: int = 0
     wants_state_check: bool = False
+    on_probation: bool = False
 
 
 @frozen_dataclass

@@ -564,6 +564,7 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         disk_space=raft.process.disk_space,
         state_hashes=raft.checks.hashes,
         wants_state_check=raft.checks.is_wanted,
+        on_probation=raft.app.on_probation,
         state_wanted_from=raft.app.last_wrong_index + 1 if raft.app.wants_replacement else 0,
         lease_asked_us=read_leases.answer_grant(raft, request.read_lease, lacks_acknowledged=lacks_acknowledged),
     )

@@ -95,7 +95,7 @@ def install_fetched(raft: RaftState) -> None:
     if snapshot is None or raft.app.pending:
         return
     raft.snapshots.fetched = None
-    renews = raft.app.diverged and snapshot.index > raft.last_applied and raft.agrees(snapshot.last_entry)
+    renews = raft.app.halted and snapshot.index > raft.last_applied and raft.agrees(snapshot.last_entry)
     if (snapshot.index <= raft.commit_index and not renews) or raft.role is Role.LEADER:
         # A leader never removes entries from its log.
         raft.emit(DiscardSnapshot(index=snapshot.index, fetched=True))

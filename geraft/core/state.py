@@ -76,6 +76,7 @@ class RaftState:
     applied_index: the last entry that the app has applied, if its state is newer than the last snapshot. Otherwise the
     app has the state of that snapshot.
     edited_index: as in AppCodeEdited; 0 if no earlier code of the app has applied entries.
+    on_probation: whether the app's state was in quarantine before this start.
     check_mode: whether the app can hash its state, and what follows if the hashes differ.
     retention: the part of the log that feeds need; None if there are no feeds.
     is_newcomer: whether the store is marked as a newcomer (NewcomerMarkChanged).
@@ -99,6 +100,7 @@ class RaftState:
         history: History | None = None,
         applied_index: int = 0,
         edited_index: int = 0,
+        on_probation: bool = False,
         check_mode: StateCheckMode = StateCheckMode.NONE,
         retention: LogRetentionChanged | None = None,
         is_newcomer: bool = False,
@@ -129,7 +131,7 @@ class RaftState:
         self.leader_id = ""
         self.commit_index = applied
         self.last_applied = applied
-        self.app = AppHandOver(applied_index=applied, edited_index=edited_index)
+        self.app = AppHandOver(applied_index=applied, edited_index=edited_index, on_probation=on_probation)
         self.checks = OwnStateChecks(check_mode, resumed_index=log.last_entry.index if ballot.term else 0)
         self.snapshots = HeldSnapshots(snapshots)
         self.cut = LogCut(log.base.index)
@@ -540,7 +542,7 @@ class RaftState:
         self.emit(Committed(first_index=first_index, last_index=index))
         self._configuration_committed(first_index - 1)
         fetching = self.snapshots.fetching
-        if fetching is not None and fetching.last_entry.index <= index and not self.app.diverged:
+        if fetching is not None and fetching.last_entry.index <= index and not self.app.halted:
             self.cancel_fetch()
         self.hand_to_app()
 
@@ -571,7 +573,7 @@ class RaftState:
     def hand_to_app(self) -> None:
         """Emit Apply effects for committed entries, a bounded amount at a time."""
         app = self.app
-        if self.snapshots.fetched is not None or app.diverged:
+        if self.snapshots.fetched is not None or app.halted:
             return  # a snapshot is to be installed first, and includes the other entries
         if self.writes.durable_term != self.term or self.writes.has_replaced_entries:
             return  # after a crash, the app's files would make entries of the old log seem committed (rule 39)

@@ -5,7 +5,7 @@ StateCheck entry carries the hash on which a majority agreed.
 
 If hashes differ, a full check follows, in which each server hashes its whole state. This is needed because an
 incrementally updated hash may itself be wrong. Only a full check proves that a server's state is wrong. That server
-then enters quarantine (quarantine.py).
+then enters quarantine (quarantine.py). Likewise, only a full check proves that a server on probation is right.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ def handle_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> 
         _record(raft, leader, reply.sender, reply.state_hashes)
     if reply.state_wanted_from:
         _offer_newer_snapshot(raft, leader, reply.sender, reply.state_wanted_from)
+    elif reply.on_probation:
+        _check_for_probation(raft, leader, reply.last_applied)
     elif reply.wants_state_check or raft.checks.is_wanted:
         _check_after_start(raft, leader, reply)
 
@@ -53,15 +55,32 @@ def _check_after_start(raft: RaftState, leader: Leadership, reply: HeartbeatRepl
     """Request an early check once the follower has caught up, because it or this leader has restarted."""
     tally = leader.tally
     count = tally.start_checks.get(reply.sender, 0)
-    has_caught_up = min(reply.last_applied, raft.last_applied) >= max(leader.noop_index, raft.checks.last_index)
-    if has_caught_up and count < START_CHECKS_MAX and tally.wanted is None and reply.sender in leader.progress:
+    may_check = count < START_CHECKS_MAX and tally.wanted is None and reply.sender in leader.progress
+    if may_check and _has_caught_up(raft, leader, reply.last_applied):
         tally.start_checks[reply.sender] = count + 1
         tally.wanted = StateCheck(agreed=tally.agreed)
+
+
+def _check_for_probation(raft: RaftState, leader: Leadership, applied_index: int) -> None:
+    """Request a full check for a server on probation, once that server has caught up.
+
+    The check is repeated only after a peer has connected, because only a restart changes how a server hashes its state.
+    """
+    tally = leader.tally
+    tally.has_probation = True
+    if not tally.has_checked_whole and tally.wanted is None and _has_caught_up(raft, leader, applied_index):
+        tally.wanted = StateCheck(full=True)
+
+
+def _has_caught_up(raft: RaftState, leader: Leadership, applied_index: int) -> bool:
+    """Return whether a server and this leader have both applied the start of the term and the last check."""
+    return min(applied_index, raft.last_applied) >= max(leader.noop_index, raft.checks.last_index)
 
 
 def peer_connected(leader: Leadership, id: str) -> None:
     """Allow further early checks for a peer, which may have restarted."""
     leader.tally.start_checks.pop(id, None)
+    leader.tally.has_checked_whole = False
 
 
 def _record(raft: RaftState, leader: Leadership, id: str, hashes: tuple[StateHash, ...]) -> None:
@@ -111,6 +130,9 @@ def _compare_full(
 ) -> None:
     """Like _compare, for a check of whole states, whose result is certain."""
     tally = leader.tally
+    if agreed is not None and (differing or tally.has_probation) and tally.proven_index < index:
+        tally.proven_index = index
+        tally.wanted = StateCheck(agreed=agreed)
     if not differing:
         if agreed is not None and tally.suspects and tally.suspects <= _reporters(tally.of(index), agreed):
             raft.alarm(
@@ -118,10 +140,6 @@ def _compare_full(
                 " states are the same: if that happens again, test the memory of that machine"
             )
             tally.suspects = set()
-        return
-    if agreed is not None and tally.proven_index < index:
-        tally.proven_index = index
-        tally.wanted = StateCheck(agreed=agreed)
     elif agreed is None and tally.alarmed_index < index and _all_answered(raft, leader, index):
         tally.alarmed_index = index
         tally.difference = (
@@ -139,6 +157,8 @@ def tick(raft: RaftState, leader: Leadership) -> None:
     is_enabled = every and raft.checks.mode is not StateCheckMode.NONE
     if not is_enabled or leader.transfer is not None or raft.now < tally.next_check_at_seconds:
         return
+    if raft.app.on_probation:
+        _check_for_probation(raft, leader, raft.last_applied)
     check, tally.wanted = tally.wanted, None
     if raft.checks.mode is StateCheckMode.ADVISORY:
         if (check := advisory_checks.due_check(raft, leader)) is None:
@@ -152,6 +172,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
     tally.settled_at_seconds = raft.now + raft.settings.election_timeout_seconds
     if check.full:
         tally.full_check_index = index
+        tally.has_checked_whole = True
         tally.next_full_check_at_seconds = raft.now + FULL_CHECK_INTERVAL_SECONDS
     for id in leader.progress:
         replication.send_entries(raft, leader, id)

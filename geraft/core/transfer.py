@@ -51,7 +51,8 @@ def hand_over_after_removal(raft: RaftState, leader: Leadership) -> None:
 def hand_over_diverged(raft: RaftState, leader: Leadership) -> None:
     """Transfer leadership to the first voter that holds our whole log, because our app's state is wrong.
 
-    A voter whose process stalls, or which is in quarantine too, is chosen only after an election timeout.
+    A voter whose process stalls, or which is in quarantine too, is chosen only after an election timeout. A leader on
+    probation never chooses such a voter, because all servers may be on probation, and one must stay to check them.
     """
     heard, last_index = replication.recently_heard(raft, leader), raft.log.last_entry.index
     able = [
@@ -62,7 +63,8 @@ def hand_over_diverged(raft: RaftState, leader: Leadership) -> None:
     if not able:
         return
     best = max(able)
-    if best[0] or raft.now - leader.began_at_seconds >= raft.settings.election_timeout_seconds:
+    has_waited = raft.now - leader.began_at_seconds >= raft.settings.election_timeout_seconds
+    if best[0] or (has_waited and raft.app.halted):
         _begin(raft, leader, 0, best[3])
 
 

@@ -1464,6 +1464,7 @@ class HeartbeatRep(_message.Message):
     DISK_PLANNED_BYTES_FIELD_NUMBER: _builtins.int
     DISK_SNAPSHOT_BYTES_FIELD_NUMBER: _builtins.int
     WANTS_STATE_CHECK_FIELD_NUMBER: _builtins.int
+    ON_PROBATION_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Copied from the request."""
     last_applied: _builtins.int
@@ -1501,6 +1502,8 @@ class HeartbeatRep(_message.Message):
     disk_snapshot_bytes: _builtins.int
     wants_state_check: _builtins.bool
     """The sender has restarted, and has not hashed its state at a new state check since."""
+    on_probation: _builtins.bool
+    """The sender was in quarantine before its restart, and waits for a check of whole states."""
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1529,10 +1532,11 @@ class HeartbeatRep(_message.Message):
         disk_planned_bytes: _builtins.int = ...,
         disk_snapshot_bytes: _builtins.int = ...,
         wants_state_check: _builtins.bool = ...,
+        on_probation: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_snapshot_bytes", b"disk_snapshot_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us", "wants_state_check", b"wants_state_check"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_snapshot_bytes", b"disk_snapshot_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "on_probation", b"on_probation", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us", "wants_state_check", b"wants_state_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

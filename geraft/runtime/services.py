@@ -27,12 +27,13 @@ from geraft.core.messages import (
 )
 from geraft.core.snapshots import Snapshot
 from geraft.core.standing import committed_configuration_index
-from geraft.errors import GeraftError, NoLeader
+from geraft.errors import GeraftError, NoLeader, StorageError
 from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_configuration
 from geraft.rights import AccessRules
+from geraft.runtime.applying.applier import PROBATION_ERROR
 from geraft.runtime.reads.feeds import NodeFeeds
 from geraft.runtime.reads.inline_reads import InlineReader, answer_read_question
 from geraft.runtime.reports.measurements import encode_measurements
@@ -287,6 +288,8 @@ class NodeServices(Services):
     # Snapshots
 
     def reading_snapshot(self, last_entry: EntryId) -> AbstractContextManager[tuple[Snapshot, Iterator[bytes]]]:
+        if self._parts.applier.on_probation:
+            raise StorageError(PROBATION_ERROR)
         return self._parts.snapshot_manager.reading(last_entry)
 
     def visit(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:

@@ -243,7 +243,7 @@ def _position_of(parts: NodeComponents) -> _Position:
     raft = parts.raft
     leader = raft.leadership
     unfinished = []
-    if raft.last_applied < raft.commit_index and not raft.app.diverged:
+    if raft.last_applied < raft.commit_index and not raft.app.halted:
         unfinished.append(("applier", f"has applied {raft.last_applied} of {raft.commit_index} committed entries"))
     if raft.snapshots.fetching is not None or raft.snapshots.fetched is not None:
         unfinished.append(("applier", "receives a snapshot"))

@@ -78,14 +78,14 @@ MUTATIONS = (
     Mutation(
         "a diverged state receives more entries",
         "state.py",
-        "        if self.snapshots.fetched is not None or app.diverged:",
+        "        if self.snapshots.fetched is not None or app.halted:",
         "        if self.snapshots.fetched is not None:",
         ("test_rule_17_diverged_server_applies_nothing_and_takes_no_leadership",),
     ),
     Mutation(
         "a diverged server takes leadership over",
         "election.py",
-        " and may_campaign(raft) and not raft.app.diverged:",
+        " and may_campaign(raft) and not raft.app.halted:",
         " and may_campaign(raft):",
         ("test_rule_17_diverged_server_applies_nothing_and_takes_no_leadership",),
     ),
@@ -154,8 +154,8 @@ MUTATIONS = (
     Mutation(
         "two diverged servers hand over to each other forever",
         "transfer.py",
-        "    if best[0] or raft.now",
-        "    if True or raft.now",
+        "    if best[0] or (",
+        "    if True or (",
         ("test_rule_17_starved_voter_takes_over_only_if_there_is_no_other",),
     ),
     Mutation(
@@ -188,6 +188,34 @@ MUTATIONS = (
         "diverge(raft.last_applied, diverged.last_wrong_index)",
         "diverge(raft.last_applied)",
         ("test_rule_17_replacement_is_later_than_the_wrong_state_of_an_earlier_run",),
+    ),
+    Mutation(
+        "a server on probation serves calls",
+        "parts/app.py",
+        "self.diverged = on_probation",
+        "self.diverged = False",
+        ("test_rule_17_only_voter_on_probation_checks_itself_before_it_serves",),
+    ),
+    Mutation(
+        "a late end of a probation ends a quarantine",
+        "parts/app.py",
+        "self.diverged = self.halted\n",
+        "self.diverged = False\n",
+        ("test_rule_17_follower_on_probation_applies_entries_but_is_not_trusted",),
+    ),
+    Mutation(
+        "a server on probation never learns that its state is right",
+        "state_checks.py",
+        "(differing or tally.has_probation)",
+        "differing",
+        ("test_rule_17_probation_causes_one_full_check_for_each_start",),
+    ),
+    Mutation(
+        "servers on probation hand over to each other before a check ends",
+        "transfer.py",
+        "(has_waited and raft.app.halted)",
+        "has_waited",
+        ("test_rule_17_leader_on_probation_hands_over_only_to_a_healthy_voter",),
     ),
     Mutation(
         "every heartbeat reply of a diverged follower creates a snapshot",
@@ -1267,7 +1295,7 @@ MUTATIONS = (
     Mutation(
         "a fetch continues after the log has passed the snapshot",
         "state.py",
-        "        if fetching is not None and fetching.last_entry.index <= index and not self.app.diverged:",
+        "        if fetching is not None and fetching.last_entry.index <= index and not self.app.halted:",
         "        if False:",
         ("test_rule_08_log_that_passes_the_snapshot_ends_the_fetch",),
     ),

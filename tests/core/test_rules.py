@@ -102,6 +102,7 @@ from geraft.core.events import (
     PeerConnected,
     PeerExited,
     Persisted,
+    ProbationPassed,
     ProcessHealth,
     ProcessStopping,
     Propose,
@@ -147,7 +148,7 @@ from geraft.core.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from geraft.core.parts.app import StateCheckMode
+from geraft.core.parts.app import AppHandOver, StateCheckMode
 from geraft.core.parts.stores import RIVAL_SECONDS, StoreStanding
 from geraft.core.raft import HANDLERS, IGNORED, Raft, Settings
 from geraft.core.snapshots import Snapshot
@@ -221,7 +222,7 @@ def replies_at_once_or_later(effects: list[object]) -> tuple[list[object], list[
 
 def test_rule_01_every_event_has_one_place_in_every_role() -> None:
     kinds = [*PeerMessage.__args__, *(kind for kind in Event.__args__ if kind not in PeerMessage.__args__)]
-    assert len(kinds) == 46
+    assert len(kinds) == 47
     for role in Role:
         for kind in kinds:
             assert ((role, kind) in HANDLERS) != ((role, kind) in IGNORED), (role, kind)
@@ -2488,6 +2489,61 @@ def test_rule_17_replacement_is_later_than_the_wrong_state_of_an_earlier_run() -
     assert answer_of(step(raft, from_peer(Heartbeat, term=3, commit_index=1, round=1))).state_wanted_from == 4
     assert not only(step(raft, offer(2, 3)), FetchSnapshot)
     assert only(step(raft, offer(2, 4)), FetchSnapshot)
+
+
+def test_rule_17_follower_on_probation_applies_entries_but_is_not_trusted() -> None:
+    raft = following(2, 2, 2)
+    raft.app = AppHandOver(applied_index=0, edited_index=0, on_probation=True)
+    effects = step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 4), batches=(batch(3, 5),), commit_index=5))
+    assert only(effects, Apply)
+    reply = answer_of(step(raft, from_peer(Heartbeat, term=3, commit_index=5, round=1)))
+    assert reply.on_probation and reply.starved
+    step(raft, AppStateDiverged(index=2))
+    step(raft, ProbationPassed())
+    reply = answer_of(step(raft, from_peer(Heartbeat, term=3, commit_index=5, round=2)))
+    assert not reply.on_probation and reply.starved
+
+
+def test_rule_17_probation_causes_one_full_check_for_each_start() -> None:
+    raft = make_leader(matched="23", state_check_entries=1000)
+    raft.checks.mode = StateCheckMode.BINDING
+
+    def new_checks(lag: int = 0) -> list[tuple[int, StateCheck]]:
+        index = raft.log.last_entry.index
+        raft.commit_to(index)
+        step(raft, Applied(index=index))
+        answer_round(raft, "3", last_applied=index - lag, on_probation=True)
+        return checks(pass_time(raft, 0.15))
+
+    assert not new_checks(lag=1)
+    ((whole, check),) = new_checks()
+    assert check == StateCheck(full=True)
+    ((_, check),) = checks(report_hashes(raft, whole, b"same", b"same", b"same", full=True))
+    assert check == StateCheck(agreed=made(whole, b"same", full=True))
+    assert not new_checks()
+    step(raft, PeerConnected(peer="2"))
+    assert [check for _, check in new_checks()] == [StateCheck(full=True)]
+
+
+def test_rule_17_only_voter_on_probation_checks_itself_before_it_serves() -> None:
+    raft = only_voter(needs_exclusive_lease=False)
+    raft.checks.mode = StateCheckMode.BINDING
+    raft.settings = dataclasses.replace(raft.settings, state_check_entries=1000)
+    raft.app = AppHandOver(applied_index=raft.commit_index, edited_index=0, on_probation=True)
+    step(raft, Applied(index=raft.commit_index))
+    assert only(step(raft, Propose(token=1, commands=(b"x",))), ProposalRefused)
+    effects = step(raft, ReadRequested(token=1)) + pass_time(raft, 0.15)
+    assert [check.full for _, check in checks(effects)] == [True] and not only(effects, ReadConfirmed)
+    assert only(step(raft, ProbationPassed()), ReadConfirmed)
+
+
+def test_rule_17_leader_on_probation_hands_over_only_to_a_healthy_voter() -> None:
+    raft = make_leader(matched="23")
+    raft.app = AppHandOver(applied_index=raft.commit_index, edited_index=0, on_probation=True)
+    for _ in range(15):
+        effects = answer_round(raft, "2", starved=True) + answer_round(raft, "3", starved=True) + pass_time(raft, 0.1)
+        assert not sent(effects, TimeoutNow)
+    assert sent(answer_round(raft, "3") + pass_time(raft, 0.1), TimeoutNow, "3")
 
 
 def answer_of(effects: list[Effect]) -> HeartbeatReply:

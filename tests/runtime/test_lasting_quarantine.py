@@ -1,4 +1,4 @@
-"""A restart or a deploy ends no quarantine while the state is wrong, and an added field begins none."""
+"""A restart or a deploy ends a quarantine only if the state is right, and an added field begins none."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from runtime_parts import QUICK, wait_until
 
 from geraft import RaftNode, SqliteStorage
 from geraft.cli import main
-from geraft.kv import KeyValueApp, put
+from geraft.errors import SnapshotFailed, StateDiverged, StorageError
+from geraft.kv import KeyValueApp, get, put
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 from geraft.simple import to_raft_app
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.slow
 
 EVERY = 5
 QUARANTINE = "differs from the majority's"
+PROBATION = "was in quarantine before its restart"
 
 
 class DeployedApp(KeyValueApp):
@@ -73,12 +75,12 @@ class Cluster:
         self.nodes[id] = node
 
     def settle(self, id: str) -> str:
-        """Write until the node is in quarantine, or has applied some further checks. Return its state_error."""
+        """Write until the node has halted, or has applied some further checks. Return its state_error."""
         node = self.nodes[id]
         for _ in range(3):
             self.write_until_next_check()
         index = self.nodes["n1"].status().commit_index
-        wait_until(lambda: node.status().state_error or node.status().last_applied >= index, 60)
+        wait_until(lambda: QUARANTINE in node.status().state_error or node.status().last_applied >= index, 60)
         return node.status().state_error
 
     def write_until_next_check(self) -> None:
@@ -91,13 +93,20 @@ class Cluster:
     def is_marked(self, id: str) -> bool:
         return (self.directory / id / "log.db.diverged").exists()
 
+    def wait_until_halted(self, id: str) -> None:
+        """The node stops its reads before it writes the record."""
+        wait_until(lambda: QUARANTINE in self.nodes[id].status().state_error and self.is_marked(id), 60)
+
+    def wait_until_free(self, id: str) -> None:
+        wait_until(lambda: not self.nodes[id].status().state_error and not self.is_marked(id), 60)
+
     def ask_for_snapshot(self, id: str) -> None:
         asked = CliRunner().invoke(main, ["snapshot", self.members[id]])
         assert asked.exit_code == 0, asked.output
 
     def repair(self, id: str) -> None:
         self.ask_for_snapshot(id)
-        wait_until(lambda: not self.nodes[id].status().state_error, 60)
+        self.wait_until_free(id)
 
 
 @pytest.fixture
@@ -114,74 +123,108 @@ def cluster(new_cluster: Cluster) -> Cluster:
     for id in new_cluster.members:
         new_cluster.start(id, error=b"wrong" if id == "n3" else b"")
     wait_until(lambda: new_cluster.settle("n3"), 60)
-    wait_until(lambda: new_cluster.is_marked("n3"), 60)  # the node stops its reads before it writes the file
+    new_cluster.wait_until_halted("n3")
     return new_cluster
 
 
-@pytest.mark.parametrize("deploy", [{"release": b"0002"}, {"changes_version": True}], ids=["field", "version"])
-def test_rule_17_quarantine_lasts_until_the_repair(cluster: Cluster, deploy: dict[str, Any]) -> None:
+DEPLOYS = pytest.mark.parametrize("deploy", [{"release": b"0002"}, {"changes_version": True}], ids=["field", "version"])
+
+
+@DEPLOYS
+def test_rule_17_deploy_ends_no_quarantine_of_a_wrong_state(cluster: Cluster, deploy: dict[str, Any]) -> None:
     cluster.start("n3", error=b"wrong", **deploy)
-    assert QUARANTINE in cluster.settle("n3")
-    cluster.start("n3", **deploy)
-    assert QUARANTINE in cluster.settle("n3")
+    assert PROBATION in cluster.settle("n3")
+    for id in ("n2", "n1"):
+        cluster.start(id, **deploy)
+    cluster.wait_until_halted("n3")
     cluster.repair("n3")
-    assert not cluster.settle("n3") and not cluster.is_marked("n3")
 
 
-def test_rule_17_restarted_node_applies_nothing_while_it_hashes_its_state(
+@DEPLOYS
+def test_corrected_state_is_free_once_a_majority_has_its_deploy(cluster: Cluster, deploy: dict[str, Any]) -> None:
+    cluster.start("n3", **deploy)
+    assert PROBATION in cluster.settle("n3")
+    cluster.start("n2", **deploy)
+    cluster.wait_until_free("n3")
+
+
+def test_corrected_state_is_free_although_its_replay_gives_no_hash(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The hash never ends on another thread, so only a node that waits for it enters quarantine."""
-    monkeypatch.setattr(SnapshotManager, "run_in_background", lambda self, run: None)
-    cluster.start("n3", error=b"wrong", is_slow=True)
-    assert QUARANTINE in cluster.settle("n3")
-
-
-def test_rule_17_snapshot_that_lacks_the_hash_does_not_end_the_quarantine(
-    new_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A node may make a snapshot while it is still hashing its whole state."""
-    cluster, hashing = new_cluster, []
-    monkeypatch.setattr(SnapshotManager, "run_in_background", lambda self, run: hashing.append(run))
-    for id in cluster.members:
-        cluster.start(id, error=b"wrong" if id == "n3" else b"", is_slow=id == "n3")
-    wait_until(lambda: hashing or cluster.write_until_next_check(), 60)
-    cluster.ask_for_snapshot("n3")
-    hashing[0]()
-    wait_until(lambda: cluster.nodes["n3"].status().state_error, 60)
-    cluster.start("n3", error=b"wrong", changes_version=True)
-    assert QUARANTINE in cluster.nodes["n3"].status().state_error
-    cluster.repair("n3")
-
-
-def test_rule_17_node_that_may_have_stored_a_wrong_state_starts_in_quarantine(new_cluster: Cluster) -> None:
-    """The snapshot is older than the first check. Without the others, the node never replays up to that check."""
-    cluster = new_cluster
-    cluster.check_entries = 0
-    for id in cluster.members:
-        cluster.start(id)
-    with cluster.nodes["n1"].session() as session:
-        session.apply(put("key", b"value"), timeout_seconds=60)
-    wait_until(lambda: cluster.nodes["n3"].status().last_applied, 60)
-    cluster.ask_for_snapshot("n3")
-    with cluster.nodes["n1"].session() as session:
-        session.apply(put("key", b"later"), timeout_seconds=60)
-    cluster.ask_for_snapshot("n1")
-    cluster.ask_for_snapshot("n2")
-    cluster.check_entries = EVERY
-    for id in reversed(cluster.members):
-        cluster.start(id, error=b"wrong" if id == "n3" else b"")
-    wait_until(lambda: cluster.settle("n3"), 60)
-    last_wrong_index = cluster.nodes["n3"].status().last_applied
-    for node in cluster.nodes.values():
-        node.stop()
+    """Databases have no hash while their files are ahead of the replay."""
+    hash_of, last_index = DeployedApp.state_hash, cluster.nodes["n1"].status().commit_index
+    monkeypatch.setattr(
+        DeployedApp, "state_hash", lambda self, index, anew: hash_of(self, index, anew) if index > last_index else None
+    )
     cluster.start("n3")
-    assert QUARANTINE in cluster.nodes["n3"].status().state_error
-    for id in ("n1", "n2"):
-        cluster.start(id)
+    cluster.wait_until_free("n3")
+
+
+def test_rule_17_equal_incremental_hashes_end_no_quarantine(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such a hash may cover only a sample of the state. The hash of the whole state never ends here."""
+    monkeypatch.setattr(SnapshotManager, "run_in_background", lambda self, run: None)
+    cluster.start("n3", is_slow=True)
+    assert PROBATION in cluster.settle("n3")
+
+
+def test_rule_17_node_on_probation_gives_nothing_from_its_state(cluster: Cluster) -> None:
+    cluster.start("n3", error=b"wrong", changes_version=True)
+    node = cluster.nodes["n3"]
+    parts = node._runtime.parts
+    parts.applier.recent.want()
+    assert PROBATION in cluster.settle("n3")
+    assert parts.applier.recent.read(0, 1) == ([], 0), "feeds would get the results of the commands"
+    with pytest.raises(StateDiverged):
+        node.read(get("key"), consistency="stale")
+    assert node.read(get("key"), timeout_seconds=60) == cluster.nodes["n1"].read(get("key"), timeout_seconds=60)
+    parts.snapshot_manager.make()
+    wait_until(lambda: parts.snapshot_manager.newest, 60)
+    with pytest.raises(StorageError, match=PROBATION):
+        node._runtime.services.reading_snapshot(parts.snapshot_manager.newest.last_entry)
+    with pytest.raises(SnapshotFailed, match=PROBATION):
+        node._runtime.feeds._read_snapshot()
     cluster.repair("n3")
-    # The node's files may hold outcomes of the wrong state, which the replay after an older snapshot would contradict.
-    wait_until(lambda: cluster.nodes["n3"].status().snapshot_index > last_wrong_index, 60)
+
+
+@pytest.mark.parametrize("error", [b"", b"wrong"])
+def test_rule_17_state_that_was_stored_during_the_failed_check_is_checked_again(
+    new_cluster: Cluster, monkeypatch: pytest.MonkeyPatch, error: bytes
+) -> None:
+    """A node may make a snapshot while it is still hashing its whole state. That snapshot lacks the hash."""
+    cluster, hashing = new_cluster, []
+    with monkeypatch.context() as patches:
+        patches.setattr(SnapshotManager, "run_in_background", lambda self, run: hashing.append(run))
+        for id in cluster.members:
+            cluster.start(id, error=b"wrong" if id == "n3" else b"", is_slow=id == "n3")
+        wait_until(lambda: hashing or cluster.write_until_next_check(), 60)
+        cluster.ask_for_snapshot("n3")
+        hashing[0]()
+        cluster.wait_until_halted("n3")
+    cluster.start("n3", error=error)
+    (cluster.wait_until_halted if error else cluster.wait_until_free)("n3")
+
+
+def test_rule_17_quarantine_from_a_replayed_check_is_recorded(cluster: Cluster) -> None:
+    """So it is if the node has restarted between a check and its result."""
+    cluster.nodes.pop("n3").stop()
+    (cluster.directory / "n3" / "log.db.diverged").unlink()
+    cluster.start("n3", error=b"wrong")
+    cluster.wait_until_halted("n3")
+    cluster.start("n3", error=b"wrong", changes_version=True)
+    assert PROBATION in cluster.settle("n3")
+
+
+def test_rule_17_replacement_is_later_than_all_that_the_wrong_state_has_applied(cluster: Cluster) -> None:
+    """The node's files may hold outcomes of that state, which the replay after an older snapshot would contradict."""
+    cluster.start("n3", error=b"wrong", changes_version=True)
+    for id in ("n1", "n2"):
+        cluster.ask_for_snapshot(id)
+    cluster.settle("n3")
+    last_wrong_index = cluster.nodes["n3"].status().last_applied
+    cluster.start("n3", error=b"wrong")
+    cluster.wait_until_halted("n3")
+    cluster.repair("n3")
+    wait_until(lambda: cluster.nodes["n3"].status().snapshot_index >= last_wrong_index, 60)
 
 
 def test_node_is_repaired_although_its_app_is_not_ready_for_a_snapshot(
@@ -192,18 +235,6 @@ def test_node_is_repaired_although_its_app_is_not_ready_for_a_snapshot(
     cluster.repair("n3")
 
 
-def test_rule_17_replay_that_gives_no_hash_does_not_end_the_quarantine(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Databases have no hash while their files are ahead of the replay."""
-    hash_of = DeployedApp.state_hash
-    monkeypatch.setattr(
-        DeployedApp, "state_hash", lambda self, index, anew: None if anew else hash_of(self, index, anew)
-    )
-    cluster.start("n3", error=b"wrong")
-    assert QUARANTINE in cluster.settle("n3")
-
-
 def test_crash_right_after_the_repair_does_not_bring_the_quarantine_back(cluster: Cluster) -> None:
     path = cluster.directory / "n3" / "log.db.diverged"
     before_repair = path.read_bytes()
@@ -211,19 +242,26 @@ def test_crash_right_after_the_repair_does_not_bring_the_quarantine_back(cluster
     cluster.nodes.pop("n3").stop()
     path.write_bytes(before_repair)
     cluster.start("n3")
-    assert not cluster.settle("n3") and not cluster.is_marked("n3")
+    cluster.wait_until_free("n3")
 
 
-def test_new_version_frees_the_majority_after_a_deploy_that_has_forgotten_it(cluster: Cluster) -> None:
+def test_new_version_frees_all_nodes_after_a_deploy_that_has_forgotten_it(cluster: Cluster) -> None:
     cluster.settle("n2")
     for id in ("n1", "n2"):
         cluster.start(id, error=b"wrong")
-    wait_until(lambda: all(node.status().state_error for node in cluster.nodes.values()), 60)
+    for id in cluster.members:
+        cluster.wait_until_halted(id)
     for id in cluster.members:
         cluster.start(id, error=b"wrong", changes_version=True)
-    assert QUARANTINE in cluster.settle("n3")
-    assert [id for id in cluster.members if cluster.is_marked(id)] == ["n3"]
-    cluster.repair("n3")
+    for id in cluster.members:
+        cluster.wait_until_free(id)
+    assert not cluster.settle("n3")
+
+
+def test_node_without_state_checks_is_not_put_on_probation(cluster: Cluster) -> None:
+    cluster.check_entries = 0
+    cluster.start("n3", changes_version=True)
+    assert not cluster.nodes["n3"].status().state_error
 
 
 def test_node_whose_restart_has_corrected_its_state_passes_a_later_deploy(
@@ -231,7 +269,7 @@ def test_node_whose_restart_has_corrected_its_state_passes_a_later_deploy(
 ) -> None:
     assert [id for id in cluster.members if cluster.is_marked(id)] == ["n3"]
     cluster.start("n3")
-    assert not cluster.settle("n3")
+    cluster.wait_until_free("n3")
     cluster.start("n3", release=b"0002")
     assert not cluster.settle("n3")
     wait_until(lambda: "can't be compared with the majority's" in caplog.text, 60)

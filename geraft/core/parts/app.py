@@ -18,11 +18,13 @@ class AppHandOver:
 
     applied_index: the last entry in the app's state at the start.
     edited_index: earlier code of the app may have applied the log up to here; 0 if the code was not edited.
+    on_probation: whether the app's state was in quarantine before the start (quarantine.py).
     """
 
     __slots__ = (
         "diverged",
         "edited_index",
+        "halted",
         "handed_index",
         "installed_index",
         "last_wrong_index",
@@ -31,17 +33,22 @@ class AppHandOver:
         "wants_replacement",
     )
 
-    def __init__(self, *, applied_index: int, edited_index: int) -> None:
+    def __init__(self, *, applied_index: int, edited_index: int, on_probation: bool = False) -> None:
         self.handed_index = applied_index  # last_applied <= handed_index <= commit_index
         # (last index, bytes) of each Apply or InstallSnapshot that the app has not finished, in ascending order.
         self.pending: deque[tuple[int, int]] = deque()
         self.pending_bytes = 0  # the sum of the bytes in `pending`
         self.installed_index = 0  # index of the snapshot that was installed last
         self.edited_index = edited_index
-        # Whether the app's state differs from that of a majority. It then receives no entries (quarantine.py).
-        self.diverged = False
+        self.diverged = on_probation  # the app's state is not trusted, so nothing is served from it
+        self.halted = False  # the state is known to be wrong, so the app receives no entries; implies `diverged`
         self.last_wrong_index = 0  # a state that replaces the wrong one must be of a later entry
-        self.wants_replacement = False  # the state of another server is to replace ours; implies `diverged`
+        self.wants_replacement = False  # the state of another server is to replace ours; implies `halted`
+
+    @property
+    def on_probation(self) -> bool:
+        """Whether the app receives entries, although its state is not trusted."""
+        return self.diverged and not self.halted
 
     def hand_next(self, log: Log, commit_index: int, bytes_max: int) -> Apply:
         """Return the effect that hands over the next entries. The app reads them from the store if they are not
@@ -68,20 +75,24 @@ class AppHandOver:
 
     def diverge(self, applied_index: int, last_wrong_index: int = 0) -> None:
         """Record that the app's state is wrong. The app drops the entries that it has received after applied_index."""
-        self.diverged = True
+        self.diverged = self.halted = True
         self.last_wrong_index = max(applied_index, last_wrong_index)
         self.pending.clear()
         self.pending_bytes = 0
         self.handed_index = applied_index
 
+    def end_probation(self) -> None:
+        """Record that the app's state has matched the majority's."""
+        self.diverged = self.halted
+
     def request_replacement(self) -> None:
         """Ask for the state of another server, unless ours has been replaced meanwhile."""
-        self.wants_replacement = self.diverged
+        self.wants_replacement = self.halted
 
     def install(self, snapshot_index: int) -> None:
         """Record that a snapshot replaces the app's state. That ends a quarantine."""
         self.handed_index = snapshot_index
-        self.diverged = False
+        self.diverged = self.halted = False
         self.wants_replacement = False
         self.installed_index = snapshot_index
         self.pending.append((snapshot_index, 0))

@@ -34,7 +34,6 @@ from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.runtime.snapshots.fetch_room import FetchRoom
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.storage.quarantine_record import QuarantineRecord
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.pool import ThreadPool
 from geraft.threads.queues import CooperativeQueue
@@ -46,6 +45,11 @@ log = Logger(__name__)
 
 BUSY_ITEMS_MAX = 8
 """Number of work items after which the app's extension does its postponed work, although further items wait."""
+PROBATION_ERROR = (
+    "this node was in quarantine before its restart: it answers no reads and gives no snapshots until a state check has"
+    " matched the majority's. For that, a majority must run with its state_hash_version and its fields. To replace its"
+    " state by another node's instead, run `geraft snapshot` with its address"
+)
 
 
 class ApplyWork(NamedTuple):
@@ -107,6 +111,7 @@ class Applier(WorkerThread):
     extension, disk_reserve: those of the node; None for a replay without a node.
     apply_error: the last error of a call that is being retried, or else state_error. Any thread may read it.
     state_error: why the state is in quarantine; "" if it is not. Any thread may read it.
+    on_probation: whether entries are applied despite the quarantine (core/quarantine.py). Any thread may read it.
     label: the node's name in log messages.
     """
 
@@ -135,6 +140,7 @@ class Applier(WorkerThread):
         self._does_idle_work = False  # only for a node, and only until the node stops during a retry of that work
         self.apply_error = ""
         self.state_error = ""
+        self.on_probation = False
         self.recent = RecentEntries()
         self.read_gate = ReadGate(app, None if is_included_app(app) else self._present_step)
         self.adapters = SimpleAdapters(app)
@@ -153,7 +159,7 @@ class Applier(WorkerThread):
         costly = CostlyEntries(storage, links, self._pause_for_verdict)
         # The lambdas look up the queue at each call, because start() may replace it.
         self.hash_checker = StateHashChecker(
-            app, extension, self._app_disk, links, lambda ready: self.queue.put(ready), label
+            app, extension, self._app_disk, links, lambda ready: self.queue.put(ready), self._pass_probation, label
         )
         self.batches = BatchApplier(
             app,
@@ -307,14 +313,12 @@ class Applier(WorkerThread):
         if snapshot is not None:
             self._installer.resume_from_snapshot(snapshot)
 
-    def resume_quarantine(self, record: QuarantineRecord, last_index: int) -> None:
-        """Go on with a quarantine of an earlier run. On the applier's thread, after connect() and before any entry.
-
-        last_index: the last entry of the log.
-        """
-        index = self._progress.applied_index
-        if self.hash_checker.resume(record, index, last_index):
-            self._quarantine(index)
+    def begin_probation(self) -> None:
+        """Apply entries, but serve nothing from the state until it has matched the majority's. Call this before any
+        entry."""
+        self.on_probation = True
+        self.state_error = self.apply_error = PROBATION_ERROR
+        log.warning("%s: %s", self._label, PROBATION_ERROR)
 
     def give_up_retries(self) -> None:
         """Stop retrying, as the node ends. The failed entry and all later ones stay in the log. Any thread."""
@@ -379,7 +383,7 @@ class Applier(WorkerThread):
         return None
 
     def _show_error(self, error: str) -> None:
-        self.apply_error = error
+        self.apply_error = error or self.state_error
 
     # Work items -------------------------------------------------------------------------------------------------------
 
@@ -490,7 +494,8 @@ class Applier(WorkerThread):
 
     def _apply_entries(self, work: ApplyWork, replies: list[Any] | None) -> None:
         """Apply the entries that must be read from the store, and then those that the work item holds."""
-        apply = self._apply_and_record if self.recent.wanted else self._apply
+        feeds_get_results = self.recent.wanted and not self.on_probation
+        apply = self._apply_and_record if feeds_get_results else self._apply
         self._extension.before_batch()
         index = work.first_index
         in_memory_from = work.batches[0].first_index if work.batches else work.last_index + 1
@@ -562,11 +567,30 @@ class Applier(WorkerThread):
         self.hash_checker.reset()
         if self.state_error:
             self.hash_checker.report_repair()
-            self.state_error = ""
-            self.apply_error = ""
+            self._trust_state()
+
+    def _pass_probation(self) -> None:
+        if self.on_probation:
+            log.warning("%s: the state has matched the majority's, so the quarantine is over", self._label)
+            self._trust_state()
+            self._links.events.probation_passed()
+
+    def _trust_state(self) -> None:
+        self.state_error = self.apply_error = ""
+        self.on_probation = False
+
+    def fail_probation(self) -> None:
+        """Stop applying entries, so that the state of another node can replace this one. On the applier's thread."""
+        if self.on_probation:
+            self._quarantine(self._progress.applied_index)
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether the state is in quarantine, and receives no entries. On the applier's thread."""
+        return bool(self.state_error) and not self.on_probation
 
     def _take_hash(self, ready: StateHashReady) -> None:
-        if self.state_error:
+        if self.is_halted:
             return
         needs_quarantine = self.hash_checker.take_ready(self.cluster_state, ready)
         if needs_quarantine:
@@ -586,6 +610,7 @@ class Applier(WorkerThread):
         index = max(self.done_index, self._progress.applied_index)
         self._phase = ApplierPhase.AWAITS_SNAPSHOT
         self._progress.reset_to(index)
+        self.on_probation = False
         self.state_error = f"the node answers no reads until it has fetched a snapshot: {damage}"
         self.apply_error = self.state_error
         log.error("%s: %s", self._label, self.state_error)
@@ -595,6 +620,7 @@ class Applier(WorkerThread):
         """Stop applying entries and answering from a state that differs from the majority's."""
         self._phase = ApplierPhase.AWAITS_SNAPSHOT
         self._progress.reset_to(index)
+        self.on_probation = False
         self.state_error = (
             f"the state of this node differs from the majority's, as found at entry {index + 1}: the node answers no"
             " reads from it, gives no snapshots, and leads only to hand over its log. To replace its state by another"

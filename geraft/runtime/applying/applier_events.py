@@ -10,6 +10,7 @@ from geraft.core.entries import EntryTime, StateHash
 from geraft.core.events import (
     AppStateDiverged,
     DeadlineUpdated,
+    ProbationPassed,
     ReplaceDivergedState,
     SnapshotFetched,
     SnapshotFetchFailed,
@@ -100,6 +101,9 @@ class NodeApplierEvents(ApplierEvents):
         self._events.put(AppStateDiverged(index=index, last_wrong_index=last_wrong_index))
         self._catalogue.distrust(sound_index, last_wrong_index)
         self._dispatcher.send(signals.state_diverged, index=index, error=error)
+
+    def probation_passed(self) -> None:
+        self._events.put(ProbationPassed())
 
     def state_damaged(self, index: int, error: str) -> None:
         self._events.put(AppStateDiverged(index=index))

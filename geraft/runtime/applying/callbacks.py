@@ -54,6 +54,9 @@ class ApplierEvents:
         last_wrong_index: the last entry that the wrong state has applied, in this run or an earlier one.
         """
 
+    def probation_passed(self) -> None:
+        """The state, which was in quarantine before the start, has matched the majority's."""
+
     def state_damaged(self, index: int, error: str) -> None:
         """The files of the state after index are damaged, so the state of another member has to replace it."""
 

@@ -16,7 +16,7 @@ from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.extension import NodeExtension
-from geraft.storage.quarantine_record import Difference, QuarantineRecord
+from geraft.storage.quarantine_record import QuarantineRecord
 
 log = Logger(__name__)
 
@@ -54,6 +54,7 @@ class StateHashChecker:
 
     app_disk: the app's own disk; None if it has none.
     on_ready: a callback that receives each hash that was computed on another thread, and queues it for the applier.
+    on_right: a callback for the moment at which a state with a quarantine record has proved to be right.
     label: the node's name in log messages.
     sound_index: the index of the last check at which the state matched the majority's.
     differing: the checks at which the state did not match.
@@ -69,18 +70,20 @@ class StateHashChecker:
         app_disk: AppDisk | None,
         links: NodeLinks,
         on_ready: Callable[[StateHashReady], None],
+        on_right: Callable[[], None],
         label: str,
     ) -> None:
         self._app = app
         self._record = QuarantineRecord()
-        self._resumed_index = 0
-        """The last entry of the log at the start of the node."""
-        self._contradicted: StateHash | None = None
-        """The majority's hash that has proved the present state wrong."""
+        self._earlier_wrong_index = 0
+        """The last entry that a wrong state may have applied before the start of the node."""
+        self._failed_index = 0
+        """The check that has proved the present state wrong; 0 if there is none."""
         self._has_warned = False
         """Whether the node has logged that it is not compared, since the last check that matched."""
         self._app_disk = app_disk
         self._on_ready = on_ready
+        self._on_right = on_right
         self._label = label
         self._links = links
         self._makes = overrides_state_hash(app)
@@ -110,26 +113,13 @@ class StateHashChecker:
         self._replacements += 1
         self.sound_index = 0
         self._proved = None
-        self._contradicted = None
+        self._failed_index = 0
+        self._earlier_wrong_index = 0
 
-    def resume(self, record: QuarantineRecord, applied_index: int, last_index: int) -> bool:
-        """Take over the record of an earlier run. Return whether the restored state needs a quarantine.
-
-        A state that was stored before it went wrong is judged when its replay reaches the check that has failed.
-
-        applied_index: the last entry in the restored state.
-        last_index: the last entry of the log.
-        """
+    def resume(self, record: QuarantineRecord, last_index: int) -> None:
+        """Take over the record of an earlier run. last_index: the last entry of the log."""
         self._record = record
-        self._resumed_index = last_index
-        difference = record.difference
-        if difference is None or applied_index <= difference.sound_index:
-            return False
-        if applied_index > difference.last_index:
-            record.clear()
-            return False
-        self.sound_index = difference.sound_index
-        return True
+        self._earlier_wrong_index = last_index if record.check_index else 0
 
     def forget_difference(self) -> None:
         """Record that the state has come from another node."""
@@ -146,17 +136,9 @@ class StateHashChecker:
             self.full_index = entry.index
             if self._app_disk is not None:
                 self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
-        difference = self._record.difference
-        if difference is not None and difference.check_index != entry.index:
-            difference = None
-        made = self._make(entry.index, check.full, cluster_state.feature_level, at_once=difference is not None)
+        made = self._make(entry.index, check.full, cluster_state.feature_level)
         if made is not None:
             self._take_and_report(cluster_state, made)
-        if difference is not None:
-            # Unlike in a comparison of two nodes, a hash that is missing or of another version is no excuse.
-            if made is None or made.hash != difference.agreed_hash:
-                raise Diverged(entry.index - 1)
-            self._record.clear()
 
     def take_ready(self, cluster_state: ClusterState, ready: StateHashReady) -> bool:
         """Record a hash from the background, unless it is outdated. Return whether the state needs a quarantine."""
@@ -166,19 +148,11 @@ class StateHashChecker:
         return self._take_and_report(cluster_state, ready.made) and self._links.events.quarantines
 
     def report_divergence(self, index: int, error: str) -> None:
-        """Record, log and report that the state after index is in quarantine.
-
-        A check from before the start is not recorded, because this node may have been part of its majority. So a deploy
-        that changes the hash by mistake leaves a majority without records, which the next deploy can free.
-        """
-        agreed = self._contradicted
-        if agreed is not None and agreed.index > self._resumed_index:
-            sound_index = min(self.sound_index, agreed.index - 1)
-            self._record.set(Difference(sound_index, agreed.index, agreed.hash, index))
-        difference = self._record.difference
-        last_wrong_index = index if difference is None else max(index, difference.last_index)
+        """Record, log and report that the state after index is in quarantine."""
+        if self._failed_index > self._record.check_index:
+            self._record.set(self._failed_index)
         log.error("%s: %s", self._label, error)
-        self._links.events.state_diverged(index, self.sound_index, last_wrong_index, error)
+        self._links.events.state_diverged(index, self.sound_index, max(index, self._earlier_wrong_index), error)
 
     def report_repair(self) -> None:
         """Log that a snapshot has replaced the state that was in quarantine."""
@@ -197,10 +171,13 @@ class StateHashChecker:
         if own.hash == agreed.hash:
             self.sound_index = max(self.sound_index, agreed.index)
             self._has_warned = False
+            if is_proof and 0 < self._record.check_index <= agreed.index:
+                self._record.clear()
+                self._on_right()
         differs = own.contradicts(agreed)
         if differs:
             self.differing.append(agreed.index)
-            self._contradicted = agreed if is_proof else None
+            self._failed_index = agreed.index if is_proof else 0
         elif own.hash != agreed.hash and own.has_other_fields(agreed):
             self.uncompared_index = self.uncompared_index or agreed.index
             self._warn_of_other_fields(agreed.index)
@@ -227,20 +204,17 @@ class StateHashChecker:
         self._links.events.state_hashed(made)
         return is_wrong
 
-    def _make(self, index: int, full: bool, level: int, *, at_once: bool) -> StateHash | None:
+    def _make(self, index: int, full: bool, level: int) -> StateHash | None:
         """Return the hash of the app's state after the entry at index; None if it is computed in the background or
         unavailable.
 
         level: the feature level of that entry.
-        at_once: whether the applier computes the hash itself, even if the app would allow another thread.
         """
         try:
             if not self._makes:
                 return self._make_advisory(index)
             hash = self._app.state_hash(index, full)
-            if callable(hash) and at_once:
-                hash = hash()
-            elif callable(hash):
+            if callable(hash):
                 self._links.snapshots.run_in_background(
                     partial(self._make_in_background, hash, index, full, level, self._replacements)
                 )

@@ -23,7 +23,7 @@ from geraft.replicated.applied_time import log_time_of
 from geraft.replicated.cluster_state import ClusterState, admin_act_in
 from geraft.replicated.encoding import decode_session_write, encode_batch
 from geraft.replicated.sessions import SessionAnswer
-from geraft.runtime.applying.applier import Applier
+from geraft.runtime.applying.applier import PROBATION_ERROR, Applier
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.log_io import read_log
 from geraft.runtime.reads.recent_entries import AppliedBatch
@@ -259,6 +259,8 @@ class NodeFeeds:
 
     def _read_snapshot(self) -> tuple[int, Iterator[bytes]]:
         """Index and bytes of the newest readable snapshot."""
+        if self._applier.on_probation:
+            raise SnapshotFailed(PROBATION_ERROR)
         manager = self._snapshot_manager
         stack = ExitStack()
         newest = manager.newest

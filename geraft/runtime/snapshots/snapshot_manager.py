@@ -451,10 +451,12 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         waiting = (waiter,) if waiter is not None else ()
 
         def take_state(index: int, sessions: bytes) -> None:
+            if waiting:
+                self._applier.fail_probation()  # the caller may be a backup, or an operator who repairs the node
             if may_copy and self._postpone(take_state):
                 return
             self._grown_bytes = 0
-            if self._applier.state_error:  # there is nothing to make a snapshot of
+            if self._applier.is_halted:  # there is nothing to make a snapshot of
                 if waiting:
                     self._events.put(ReplaceDivergedState())
                 self._assign_index(index, waiting)
@@ -498,7 +500,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 self._postponed.append(take_state)
         if is_storing:
             return True
-        if self._applier.state_error or self._extension.before_snapshot():  # in quarantine, the app never gets ready
+        if self._applier.is_halted or self._extension.before_snapshot():  # in quarantine, the app never gets ready
             return False
         self.queue.put(partial(self._ask_again, take_state))
         return True

@@ -22,6 +22,7 @@ from geraft.common.versions import READ_LEASE_LEVEL
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
 from geraft.core.entries import to_microseconds
 from geraft.core.events import LogCompacted
+from geraft.core.parts.app import StateCheckMode
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.applying.applier import Applier
@@ -236,6 +237,8 @@ class NodeComponents:
         snapshot_index = usable[-1].index if usable else 0
         applied_index = max(applier.done_index, snapshot_index)
         now_seconds, wall_us = self.clock(), to_microseconds(self._wall_clock())
+        check_mode = state_check_mode(self.app, is_advisory=applier.hash_checker.is_advisory)
+        self._resume_quarantine(check_mode, state.last_entry.index)
         self.raft = raft = self.raft_kind(
             id=identity.node_id,
             store_id=identity.store_id,
@@ -253,12 +256,20 @@ class NodeComponents:
             edited_index=edited_index_at_start(snapshot_index, applier.feed_indexes)
             if self.extension.is_editable
             else 0,
-            check_mode=state_check_mode(self.app, is_advisory=applier.hash_checker.is_advisory),
+            on_probation=applier.on_probation,
+            check_mode=check_mode,
             retention=self.feed_retention.begin(identity.store_id, state.last_entry.index),
             is_newcomer=is_newcomer,
         )
         self.events.connect(inbox, raft)
         return raft
+
+    def _resume_quarantine(self, check_mode: StateCheckMode, last_index: int) -> None:
+        """Put the state on probation if it was in quarantine, unless there are no state checks that could end that."""
+        record = QuarantineRecord(self.storage.path, self.identity)
+        self.applier.hash_checker.resume(record, last_index)
+        if record.check_index and check_mode is StateCheckMode.BINDING and self._settings.core.state_check_entries:
+            self.applier.begin_probation()
 
     def connect(
         self,
@@ -413,10 +424,6 @@ class NodeComponents:
 
     def start_extension(self, call_later: CallLater) -> int:
         """Call the extension's on_start, and return its result. On the applier's thread, after connect()."""
-        record = QuarantineRecord(self.storage.path, self.identity)
-        if record.difference is not None:
-            self.events.is_open = True  # the report of a quarantine waits in the inbox until the loop runs
-        self.applier.resume_quarantine(record, self.raft.log.last_entry.index)
         view = NodeView(
             label=self.label,
             snapshots_path=self.storage.snapshots_path,

@@ -39,8 +39,9 @@ def replay_log(life: Lifecycle, start: StartDeadline, last_index: int) -> None:
 
     hub.call(begin, timeout_seconds=start.left())
     deadline = monotonic() + min(time_limits.local_replay_seconds, start.left() / 2)
-    while not replayed.wait(POLL_SECONDS) and not parts.applier.apply_error and monotonic() < deadline:
-        if life.phase is not Phase.STARTING or life.stop_wanted:
+    while not replayed.wait(POLL_SECONDS) and monotonic() < deadline:
+        is_stuck = parts.applier.apply_error and not parts.applier.on_probation
+        if is_stuck or life.phase is not Phase.STARTING or life.stop_wanted:
             break
     if life.cause is not None:
         raise life.cause

@@ -202,6 +202,7 @@ def encode_in_pieces(
                 state_wanted_from=message.state_wanted_from,
                 lease_asked_us=message.lease_asked_us,
                 wants_state_check=message.wants_state_check,
+                on_probation=message.on_probation,
             )
         case RequestVote():
             record = pb.RequestVoteReq(
@@ -489,6 +490,7 @@ def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
         state_wanted_from=checked_index(record.state_wanted_from),
         lease_asked_us=_checked_time(record.lease_asked_us),
         wants_state_check=record.wants_state_check,
+        on_probation=record.on_probation,
         lost_data=header.forgot,
     )
 
