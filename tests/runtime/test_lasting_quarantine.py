@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from runtime_parts import QUICK, wait_until
 from geraft import RaftNode, SqliteStorage
 from geraft.cli import main
 from geraft.errors import SnapshotFailed, StateDiverged, StorageError
+from geraft.feeds.items import FeedRequest
 from geraft.kv import KeyValueApp, get, put
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
@@ -167,13 +169,24 @@ def test_rule_17_equal_incremental_hashes_end_no_quarantine(cluster: Cluster, mo
     assert PROBATION in cluster.settle("n3")
 
 
+def test_rule_17_check_before_the_failed_one_ends_no_quarantine(cluster: Cluster) -> None:
+    """The record is changed so that all checks of this test are earlier than the failed one."""
+    path = cluster.directory / "n3" / "log.db.diverged"
+    identity, check_index = json.loads(path.read_text())
+    path.write_text(json.dumps([identity, check_index + 10**9]))
+    cluster.start("n3")
+    assert PROBATION in cluster.settle("n3")
+
+
 def test_rule_17_node_on_probation_gives_nothing_from_its_state(cluster: Cluster) -> None:
     cluster.start("n3", error=b"wrong", changes_version=True)
     node = cluster.nodes["n3"]
     parts = node._runtime.parts
-    parts.applier.recent.want()
     assert PROBATION in cluster.settle("n3")
-    assert parts.applier.recent.read(0, 1) == ([], 0), "feeds would get the results of the commands"
+    feeds, request = node._runtime.feeds, FeedRequest(after=node.status().last_applied, bytes_max=10_000)
+    feeds.answer(request)  # from now on, a healthy node would keep the results of commands
+    cluster.settle("n3")
+    assert {item.result for item in feeds.answer(request._replace(wait_seconds=60)).items} == {None}
     with pytest.raises(StateDiverged):
         node.read(get("key"), consistency="stale")
     assert node.read(get("key"), timeout_seconds=60) == cluster.nodes["n1"].read(get("key"), timeout_seconds=60)
@@ -182,7 +195,7 @@ def test_rule_17_node_on_probation_gives_nothing_from_its_state(cluster: Cluster
     with pytest.raises(StorageError, match=PROBATION):
         node._runtime.services.reading_snapshot(parts.snapshot_manager.newest.last_entry)
     with pytest.raises(SnapshotFailed, match=PROBATION):
-        node._runtime.feeds._read_snapshot()
+        feeds._read_snapshot()
     cluster.repair("n3")
 
 
