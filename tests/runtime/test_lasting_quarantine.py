@@ -264,6 +264,8 @@ def test_new_version_frees_all_nodes_after_a_deploy_that_has_forgotten_it(cluste
         cluster.start(id, error=b"wrong")
     for id in cluster.members:
         cluster.wait_until_halted(id)
+    for node in sorted(cluster.nodes.values(), key=lambda node: node.status().role == "leader"):
+        node.stop()  # the leader comes last, as it would wait in vain for a successor
     for id in cluster.members:
         cluster.start(id, error=b"wrong", changes_version=True)
     for id in cluster.members:
