@@ -100,6 +100,11 @@ class CreateSnapshot:
 
 
 @frozen_dataclass
+class FailProbation:
+    """Stop the app that is on probation, so that a snapshot can replace its state; then report AppStateDiverged."""
+
+
+@frozen_dataclass
 class CompactLog:
     """Remove the oldest log entries, at most up to `index` and about bytes_max in total; then report LogCompacted.
 
@@ -337,6 +342,7 @@ Effect = (
     | Persist
     | RecordSnapshot
     | CreateSnapshot
+    | FailProbation
     | CompactLog
     | FetchSnapshot
     | CancelFetch

@@ -95,8 +95,8 @@ class StateHashTally:
     wanted: the next check, if it is needed earlier than usual.
     start_checks: the number of early checks that each follower has caused since it connected.
     full_check_index: the index of the last full check. In a full check, each server hashes its whole state.
-    has_checked_whole: whether there has been a full check since a peer last connected.
-    has_probation: whether a server has been on probation, and so needs the result of a full check in any case.
+    probation_ids: the servers on probation. They need a full check, and its result even if all hashes are equal.
+    has_checked_whole: whether there has been a full check since a peer has connected, or a probation has begun.
     suspects: the servers whose differing hashes caused the last full check.
     proven_index: the index of the newest full check whose result has been passed on to all servers.
     alarmed_index: the index of the newest full check in which states differed and no majority agreed.
@@ -124,7 +124,7 @@ class StateHashTally:
         "next_full_check_at_seconds",
         "full_check_index",
         "has_checked_whole",
-        "has_probation",
+        "probation_ids",
         "start_checks",
         "suspects",
         "proven_index",
@@ -138,7 +138,8 @@ class StateHashTally:
         self.wanted: StateCheck | None = None
         self.start_checks: dict[str, int] = {}
         self.full_check_index = 0
-        self.has_checked_whole = self.has_probation = False
+        self.probation_ids: set[str] = set()
+        self.has_checked_whole = False
         self.suspects: set[str] = set()
         self.proven_index = self.alarmed_index = 0
         self.difference = ""

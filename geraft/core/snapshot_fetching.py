@@ -13,6 +13,7 @@ from geraft.core import replication, roles
 from geraft.core.effects import (
     Committed,
     DiscardSnapshot,
+    FailProbation,
     FetchSnapshot,
     InstallSnapshot,
     RecordSnapshot,
@@ -44,6 +45,9 @@ def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
     if replication.detect_lost_entries(raft, message.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
     wanted = message.last_entry
+    if raft.app.wants_replacement and raft.app.on_probation:
+        raft.emit(FailProbation())  # only now, because without a healthy leader the probation is the only way out
+        return
     renews = raft.app.wants_replacement and wanted.index > raft.app.last_wrong_index
     if renews and raft.snapshots.fetching is not None and raft.snapshots.fetching.leader == message.sender:
         return  # a newer one would do as well, but the fetch might never end if more follow

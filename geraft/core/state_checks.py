@@ -43,10 +43,12 @@ def handle_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> 
     if reply.state_hashes:
         leader.tally.note(raft.id, raft.checks.hashes)  # including those from before we led
         _record(raft, leader, reply.sender, reply.state_hashes)
+    if reply.on_probation:
+        _check_for_probation(raft, leader, reply.sender, reply.last_applied)
+    else:
+        leader.tally.probation_ids.discard(reply.sender)
     if reply.state_wanted_from:
         _offer_newer_snapshot(raft, leader, reply.sender, reply.state_wanted_from)
-    elif reply.on_probation:
-        _check_for_probation(raft, leader, reply.last_applied)
     elif reply.wants_state_check or raft.checks.is_wanted:
         _check_after_start(raft, leader, reply)
 
@@ -61,13 +63,15 @@ def _check_after_start(raft: RaftState, leader: Leadership, reply: HeartbeatRepl
         tally.wanted = StateCheck(agreed=tally.agreed)
 
 
-def _check_for_probation(raft: RaftState, leader: Leadership, applied_index: int) -> None:
+def _check_for_probation(raft: RaftState, leader: Leadership, id: str, applied_index: int) -> None:
     """Request a full check for a server on probation, once that server has caught up.
 
     The check is repeated only after a peer has connected, because only a restart changes how a server hashes its state.
     """
     tally = leader.tally
-    tally.has_probation = True
+    if id not in tally.probation_ids:
+        tally.probation_ids.add(id)
+        tally.has_checked_whole = False
     if not tally.has_checked_whole and tally.wanted is None and _has_caught_up(raft, leader, applied_index):
         tally.wanted = StateCheck(full=True)
 
@@ -130,7 +134,7 @@ def _compare_full(
 ) -> None:
     """Like _compare, for a check of whole states, whose result is certain."""
     tally = leader.tally
-    if agreed is not None and (differing or tally.has_probation) and tally.proven_index < index:
+    if agreed is not None and (differing or tally.probation_ids) and tally.proven_index < index:
         tally.proven_index = index
         tally.wanted = StateCheck(agreed=agreed)
     if not differing:
@@ -158,7 +162,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
     if not is_enabled or leader.transfer is not None or raft.now < tally.next_check_at_seconds:
         return
     if raft.app.on_probation:
-        _check_for_probation(raft, leader, raft.last_applied)
+        _check_for_probation(raft, leader, raft.id, raft.last_applied)
     check, tally.wanted = tally.wanted, None
     if raft.checks.mode is StateCheckMode.ADVISORY:
         if (check := advisory_checks.due_check(raft, leader)) is None:

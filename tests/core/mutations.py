@@ -199,16 +199,23 @@ MUTATIONS = (
     Mutation(
         "a late end of a probation ends a quarantine",
         "parts/app.py",
-        "self.diverged = self.halted\n",
-        "self.diverged = False\n",
+        "        if not self.halted:",
+        "        if True:",
         ("test_rule_17_follower_on_probation_applies_entries_but_is_not_trusted",),
     ),
     Mutation(
         "a server on probation never learns that its state is right",
         "state_checks.py",
-        "(differing or tally.has_probation)",
+        "(differing or tally.probation_ids)",
         "differing",
         ("test_rule_17_probation_causes_one_full_check_for_each_start",),
+    ),
+    Mutation(
+        "a request for a snapshot ends a probation although no leader can replace the state",
+        "parts/app.py",
+        "        self.wants_replacement = self.diverged",
+        "        self.wants_replacement = self.halted = self.diverged",
+        ("test_rule_17_probation_is_given_up_only_for_an_offered_snapshot",),
     ),
     Mutation(
         "servers on probation hand over to each other before a check ends",

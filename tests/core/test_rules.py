@@ -55,6 +55,7 @@ from geraft.core.effects import (
     CreateSnapshot,
     DiscardSnapshot,
     Effect,
+    FailProbation,
     FetchSnapshot,
     InstallSnapshot,
     LeaderConfirmed,
@@ -2518,11 +2519,25 @@ def test_rule_17_probation_causes_one_full_check_for_each_start() -> None:
     assert not new_checks(lag=1)
     ((whole, check),) = new_checks()
     assert check == StateCheck(full=True)
-    ((_, check),) = checks(report_hashes(raft, whole, b"same", b"same", b"same", full=True))
+    ((_, check),) = checks(report_hashes(raft, whole, b"same", b"same", b"", full=True))
     assert check == StateCheck(agreed=made(whole, b"same", full=True))
     assert not new_checks()
     step(raft, PeerConnected(peer="2"))
     assert [check for _, check in new_checks()] == [StateCheck(full=True)]
+    answer_round(raft, "3")  # in a host, a node restarts without a new connection
+    assert [check for _, check in new_checks()] == [StateCheck(full=True)]
+
+
+def test_rule_17_probation_is_given_up_only_for_an_offered_snapshot() -> None:
+    raft = following(2, 2, 2)
+    raft.app = AppHandOver(applied_index=0, edited_index=0, on_probation=True)
+    assert not only(step(raft, offer(2, 2)), FailProbation), "no replacement was requested"
+    step(raft, ReplaceDivergedState())
+    reply = answer_of(step(raft, from_peer(Heartbeat, term=3, commit_index=2, round=1)))
+    assert reply.on_probation and reply.state_wanted_from
+    assert only(step(raft, offer(2, 4)), FailProbation | FetchSnapshot) == [FailProbation()]
+    step(raft, ProbationPassed())
+    assert not answer_of(step(raft, from_peer(Heartbeat, term=3, commit_index=2, round=2))).state_wanted_from
 
 
 def test_rule_17_only_voter_on_probation_checks_itself_before_it_serves() -> None:

@@ -14,11 +14,13 @@ from runtime_parts import QUICK, wait_until
 
 from geraft import RaftNode, SqliteStorage
 from geraft.cli import main
+from geraft.core.entries import EntryId
 from geraft.errors import SnapshotFailed, StateDiverged, StorageError
 from geraft.feeds.items import FeedRequest
 from geraft.kv import KeyValueApp, get, put
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
+from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses
 
@@ -167,6 +169,8 @@ def test_rule_17_equal_incremental_hashes_end_no_quarantine(cluster: Cluster, mo
     monkeypatch.setattr(SnapshotManager, "run_in_background", lambda self, run: None)
     cluster.start("n3", is_slow=True)
     assert PROBATION in cluster.settle("n3")
+    check_index = json.loads((cluster.directory / "n3" / "log.db.diverged").read_text())[1]
+    assert cluster.nodes["n3"]._runtime.parts.applier.hash_checker.sound_index < check_index, "snapshots stay suspect"
 
 
 def test_rule_17_check_before_the_failed_one_ends_no_quarantine(cluster: Cluster) -> None:
@@ -181,7 +185,6 @@ def test_rule_17_check_before_the_failed_one_ends_no_quarantine(cluster: Cluster
 def test_rule_17_node_on_probation_gives_nothing_from_its_state(cluster: Cluster) -> None:
     cluster.start("n3", error=b"wrong", changes_version=True)
     node = cluster.nodes["n3"]
-    parts = node._runtime.parts
     assert PROBATION in cluster.settle("n3")
     feeds, request = node._runtime.feeds, FeedRequest(after=node.status().last_applied, bytes_max=10_000)
     feeds.answer(request)  # from now on, a healthy node would keep the results of commands
@@ -190,10 +193,8 @@ def test_rule_17_node_on_probation_gives_nothing_from_its_state(cluster: Cluster
     with pytest.raises(StateDiverged):
         node.read(get("key"), consistency="stale")
     assert node.read(get("key"), timeout_seconds=60) == cluster.nodes["n1"].read(get("key"), timeout_seconds=60)
-    parts.snapshot_manager.make()
-    wait_until(lambda: parts.snapshot_manager.newest, 60)
     with pytest.raises(StorageError, match=PROBATION):
-        node._runtime.services.reading_snapshot(parts.snapshot_manager.newest.last_entry)
+        node._runtime.services.reading_snapshot(EntryId(1, 1))
     with pytest.raises(SnapshotFailed, match=PROBATION):
         feeds._read_snapshot()
     cluster.repair("n3")
@@ -213,8 +214,13 @@ def test_rule_17_state_that_was_stored_during_the_failed_check_is_checked_again(
         cluster.ask_for_snapshot("n3")
         hashing[0]()
         cluster.wait_until_halted("n3")
+    halted_index = cluster.nodes["n3"].status().last_applied
     cluster.start("n3", error=error)
-    (cluster.wait_until_halted if error else cluster.wait_until_free)("n3")
+    if error:
+        cluster.wait_until_halted("n3")
+    else:
+        cluster.wait_until_free("n3")
+        wait_until(lambda: cluster.nodes["n3"].status().snapshot_index > halted_index, 60)
 
 
 def test_rule_17_quarantine_from_a_replayed_check_is_recorded(cluster: Cluster) -> None:
@@ -240,6 +246,17 @@ def test_rule_17_replacement_is_later_than_all_that_the_wrong_state_has_applied(
     wait_until(lambda: cluster.nodes["n3"].status().snapshot_index >= last_wrong_index, 60)
 
 
+def test_snapshot_waits_for_the_end_of_the_probation(cluster: Cluster) -> None:
+    """The node must keep its log, because as the leader it could not send the snapshot."""
+    cluster.start("n3", changes_version=True)
+    manager = cluster.nodes["n3"]._runtime.parts.snapshot_manager
+    manager.make()
+    assert PROBATION in cluster.settle("n3")
+    asked_index = cluster.nodes["n3"].status().last_applied
+    cluster.start("n2", changes_version=True)
+    assert wait_until(lambda: manager.newest, 60).index >= asked_index
+
+
 def test_node_is_repaired_although_its_app_is_not_ready_for_a_snapshot(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -258,16 +275,21 @@ def test_crash_right_after_the_repair_does_not_bring_the_quarantine_back(cluster
     cluster.wait_until_free("n3")
 
 
-def test_new_version_frees_all_nodes_after_a_deploy_that_has_forgotten_it(cluster: Cluster) -> None:
+def test_new_version_frees_all_nodes_after_a_deploy_that_has_forgotten_it(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Requests for snapshots, as from a backup on each machine, must not prevent that."""
+    monkeypatch.setattr(Lifecycle, "transfer_leadership", lambda self, seconds: None)  # no node would take over
     cluster.settle("n2")
     for id in ("n1", "n2"):
         cluster.start(id, error=b"wrong")
     for id in cluster.members:
         cluster.wait_until_halted(id)
-    for node in sorted(cluster.nodes.values(), key=lambda node: node.status().role == "leader"):
-        node.stop()  # the leader comes last, as it would wait in vain for a successor
+    backups = []
     for id in cluster.members:
         cluster.start(id, error=b"wrong", changes_version=True)
+        backups.append(cluster.nodes[id]._runtime.parts.snapshot_manager.request())
+    assert all(backup.result(60, TimeoutError) for backup in backups)
     for id in cluster.members:
         cluster.wait_until_free(id)
     assert not cluster.settle("n3")

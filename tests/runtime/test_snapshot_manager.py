@@ -81,10 +81,7 @@ class Desk:
         self.answer_at_once = True
         self.after_writes: Callable[[Callable[[], None]], object] = lambda then: then()
         self.applier = SimpleNamespace(
-            queue=SimpleNamespace(put=self.request_applied_state),
-            is_halted=False,
-            fail_probation=lambda: None,
-            adapters=SimpleAdapters(),
+            queue=SimpleNamespace(put=self.request_applied_state), state_error="", adapters=SimpleAdapters()
         )
         self.snapshot_manager = SnapshotManager(
             self.app,
@@ -595,7 +592,7 @@ def test_waiters_for_a_fetched_snapshot_get_an_error_when_it_is_discarded(desk: 
 
 def test_request_while_another_nodes_state_is_being_installed_gets_its_index(desk: Desk) -> None:
     """No other record follows, as the core has no reason to fetch the snapshot again."""
-    desk.applier.is_halted, desk.applied = True, 20
+    desk.applier.state_error, desk.applied = "in quarantine", 20
     early, late = Waiter(), Waiter()
     desk.snapshot_manager.make(early)
     assert not early.done

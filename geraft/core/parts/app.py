@@ -43,7 +43,7 @@ class AppHandOver:
         self.diverged = on_probation  # the app's state is not trusted, so nothing is served from it
         self.halted = False  # the state is known to be wrong, so the app receives no entries; implies `diverged`
         self.last_wrong_index = 0  # a state that replaces the wrong one must be of a later entry
-        self.wants_replacement = False  # the state of another server is to replace ours; implies `halted`
+        self.wants_replacement = False  # the state of another server is to replace ours; implies `diverged`
 
     @property
     def on_probation(self) -> bool:
@@ -83,11 +83,12 @@ class AppHandOver:
 
     def end_probation(self) -> None:
         """Record that the app's state has matched the majority's."""
-        self.diverged = self.halted
+        if not self.halted:
+            self.diverged = self.wants_replacement = False
 
     def request_replacement(self) -> None:
         """Ask for the state of another server, unless ours has been replaced meanwhile."""
-        self.wants_replacement = self.halted
+        self.wants_replacement = self.diverged
 
     def install(self, snapshot_index: int) -> None:
         """Record that a snapshot replaces the app's state. That ends a quarantine."""

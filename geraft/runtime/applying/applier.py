@@ -48,7 +48,7 @@ BUSY_ITEMS_MAX = 8
 PROBATION_ERROR = (
     "this node was in quarantine before its restart: it answers no reads and gives no snapshots until a state check has"
     " matched the majority's. For that, a majority must run with its state_hash_version and its fields. To replace its"
-    " state by another node's instead, run `geraft snapshot` with its address"
+    " state by that of a healthy leader instead, run `geraft snapshot` with its address"
 )
 
 
@@ -574,6 +574,7 @@ class Applier(WorkerThread):
             log.warning("%s: the state has matched the majority's, so the quarantine is over", self._label)
             self._trust_state()
             self._links.events.probation_passed()
+            self._links.snapshots.after_probation()
 
     def _trust_state(self) -> None:
         self.state_error = self.apply_error = ""
@@ -584,13 +585,8 @@ class Applier(WorkerThread):
         if self.on_probation:
             self._quarantine(self._progress.applied_index)
 
-    @property
-    def is_halted(self) -> bool:
-        """Whether the state is in quarantine, and receives no entries. On the applier's thread."""
-        return bool(self.state_error) and not self.on_probation
-
     def _take_hash(self, ready: StateHashReady) -> None:
-        if self.is_halted:
+        if self.state_error and not self.on_probation:
             return
         needs_quarantine = self.hash_checker.take_ready(self.cluster_state, ready)
         if needs_quarantine:

@@ -89,6 +89,9 @@ class SnapshotMaker:
     def fold(self) -> None:
         """The app asks for a snapshot that is made from an older snapshot and the commands since (a fold)."""
 
+    def after_probation(self) -> None:
+        """The state is trusted again, so snapshots may be made of it."""
+
     def on_fetch_started(self, index: int) -> None:
         """The app is about to store a snapshot of the leader."""
 

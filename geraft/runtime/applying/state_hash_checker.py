@@ -169,11 +169,7 @@ class StateHashChecker:
             return False
         is_proof = own.full and agreed.full
         if own.hash == agreed.hash:
-            self.sound_index = max(self.sound_index, agreed.index)
-            self._has_warned = False
-            if is_proof and 0 < self._record.check_index <= agreed.index:
-                self._record.clear()
-                self._on_right()
+            self._note_match(agreed.index, is_proof)
         differs = own.contradicts(agreed)
         if differs:
             self.differing.append(agreed.index)
@@ -182,6 +178,16 @@ class StateHashChecker:
             self.uncompared_index = self.uncompared_index or agreed.index
             self._warn_of_other_fields(agreed.index)
         return differs and is_proof
+
+    def _note_match(self, index: int, is_proof: bool) -> None:
+        """Record that the hash at a check was the majority's. From a failed check on, only whole states count."""
+        self._has_warned = False
+        if 0 < self._record.check_index <= index:
+            if not is_proof:
+                return
+            self._record.clear()
+            self._on_right()
+        self.sound_index = max(self.sound_index, index)
 
     def _warn_of_other_fields(self, index: int) -> None:
         if self._links.events.quarantines and not self._has_warned:

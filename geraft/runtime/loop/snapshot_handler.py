@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from geraft import signals
 from geraft.common.logs import Logger
-from geraft.core.effects import CancelFetch, CreateSnapshot, DiscardSnapshot, FetchSnapshot, InstallSnapshot
+from geraft.core.effects import (
+    CancelFetch,
+    CreateSnapshot,
+    DiscardSnapshot,
+    FailProbation,
+    FetchSnapshot,
+    InstallSnapshot,
+)
 from geraft.core.events import LogCompacted, SnapshotRecorded
 from geraft.runtime.applying.applier import Applier, FetchWork, InstallWork
 from geraft.runtime.loop.callers import WaitingCallers
@@ -46,6 +53,7 @@ class SnapshotHandler:
             {
                 CreateSnapshot: lambda _: snapshot_manager.make(),
                 DiscardSnapshot: lambda effect: snapshot_manager.discard(effect.index, fetched=effect.fetched),
+                FailProbation: lambda _: applier.run_soon(applier.fail_probation),
                 FetchSnapshot: self._fetch_snapshot,
                 CancelFetch: lambda _: self.cancel_fetch(),
                 InstallSnapshot: self._install_snapshot,

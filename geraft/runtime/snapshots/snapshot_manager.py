@@ -199,6 +199,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self.keep = self.catalogue.keep
         self._failure = ""  # why the last attempt failed
         self._failures = 0  # since the last success, FAILURES_MAX at most
+        self._has_put_off = False  # whether a snapshot was wanted during a quarantine; the applier's thread only
         self.log_bytes_min = 0
         self._grown_bytes = 0  # growth of the log since the last snapshot was started; the applier's thread only
         self._applied_bytes = 0  # growth of the log since the start
@@ -418,6 +419,14 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """Make a snapshot of the applied state, by a copy if the app supports that. The waiter gets its index."""
         self._ask(waiter, may_copy=True)
 
+    def after_probation(self) -> None:
+        """Make a snapshot if one was wanted while the state was not trusted. On the applier's thread.
+
+        An existing snapshot is superseded too, as it may hold a wrong value that a later command has overwritten.
+        """
+        if self._has_put_off or (self.newest is not None and self.is_automatic):
+            self.make()
+
     def request(self) -> Waiter:
         """Start a snapshot as `make` does; return the waiter that gets its index."""
         waiter = Waiter()
@@ -451,12 +460,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         waiting = (waiter,) if waiter is not None else ()
 
         def take_state(index: int, sessions: bytes) -> None:
-            if waiting:
-                self._applier.fail_probation()  # the caller may be a backup, or an operator who repairs the node
             if may_copy and self._postpone(take_state):
                 return
             self._grown_bytes = 0
-            if self._applier.is_halted:  # there is nothing to make a snapshot of
+            if self._applier.state_error:  # there is nothing to make a snapshot of
+                self._has_put_off = True
                 if waiting:
                     self._events.put(ReplaceDivergedState())
                 self._assign_index(index, waiting)
@@ -500,7 +508,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 self._postponed.append(take_state)
         if is_storing:
             return True
-        if self._applier.is_halted or self._extension.before_snapshot():  # in quarantine, the app never gets ready
+        if self._applier.state_error or self._extension.before_snapshot():  # in quarantine, the app never gets ready
             return False
         self.queue.put(partial(self._ask_again, take_state))
         return True
