@@ -85,9 +85,12 @@ def note_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
 
 def tick(raft: RaftState) -> None:
     """Start the next step of compaction if one is due. Only one step runs at a time, so writes proceed between
-    steps."""
+    steps.
+
+    A server on probation keeps its log, because as the leader it could not send a snapshot instead.
+    """
     cut = raft.cut
-    if cut.step_index:
+    if cut.step_index or raft.app.on_probation:
         return
     base = raft.log.base.index
     if cut.target_index <= base:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from geraft.core.state import RaftState
 
 FULL_CHECK_INTERVAL_SECONDS = 60.0
-"""The shortest time between two checks of whole states."""
+"""The shortest time between two checks of whole states that differing hashes cause."""
 START_CHECKS_MAX = 2
 """Number of early checks for one start of a server. Some apps can hash their state only from the second check on."""
 
@@ -176,8 +176,10 @@ def tick(raft: RaftState, leader: Leadership) -> None:
     tally.settled_at_seconds = raft.now + raft.settings.election_timeout_seconds
     if check.full:
         tally.full_check_index = index
+        is_for_probation = tally.probation_ids and not tally.has_checked_whole
+        if not is_for_probation:
+            tally.next_full_check_at_seconds = raft.now + FULL_CHECK_INTERVAL_SECONDS
         tally.has_checked_whole = True
-        tally.next_full_check_at_seconds = raft.now + FULL_CHECK_INTERVAL_SECONDS
     for id in leader.progress:
         replication.send_entries(raft, leader, id)
 

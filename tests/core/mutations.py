@@ -218,6 +218,20 @@ MUTATIONS = (
         ("test_rule_17_probation_is_given_up_only_for_an_offered_snapshot",),
     ),
     Mutation(
+        "the check for a probation postpones the proof of a new difference",
+        "state_checks.py",
+        "        if not is_for_probation:",
+        "        if True:",
+        ("test_rule_17_check_for_a_probation_delays_no_other_check",),
+    ),
+    Mutation(
+        "a server on probation cuts entries that it can't replace by a snapshot",
+        "compaction.py",
+        " or raft.app.on_probation:",
+        ":",
+        ("test_rule_17_server_on_probation_keeps_its_log",),
+    ),
+    Mutation(
         "servers on probation hand over to each other before a check ends",
         "transfer.py",
         "(has_waited and raft.app.halted)",

@@ -2528,6 +2528,27 @@ def test_rule_17_probation_causes_one_full_check_for_each_start() -> None:
     assert [check for _, check in new_checks()] == [StateCheck(full=True)]
 
 
+def test_rule_17_check_for_a_probation_delays_no_other_check() -> None:
+    raft = make_leader(matched="23", state_check_entries=1000)
+    raft.checks.mode = StateCheckMode.BINDING
+    step(raft, Applied(index=raft.commit_index))
+    answer_round(raft, "3", last_applied=raft.commit_index, on_probation=True)
+    ((whole, _),) = checks(pass_time(raft, 0.15))
+    ((_, check),) = checks(report_hashes(raft, whole + 1, b"same", b"same", b"wrong again"))
+    assert check == StateCheck(full=True)
+
+
+def test_rule_17_server_on_probation_keeps_its_log() -> None:
+    raft = make_leader([2] * 7, matched="23", trailing_entries=3)
+    step(raft, Applied(index=raft.commit_index))
+    raft.app = AppHandOver(applied_index=raft.commit_index, edited_index=0, on_probation=True)
+    step(raft, SnapshotRecorded(snapshot=record(2, 7)))
+    step(raft, SnapshotRecorded(snapshot=record(2, 8)))
+    assert not only(pass_time(raft, 0.05), CompactLog)
+    step(raft, ProbationPassed())
+    assert only(pass_time(raft, 0.05), CompactLog)
+
+
 def test_rule_17_probation_is_given_up_only_for_an_offered_snapshot() -> None:
     raft = following(2, 2, 2)
     raft.app = AppHandOver(applied_index=0, edited_index=0, on_probation=True)

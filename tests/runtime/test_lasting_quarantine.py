@@ -247,7 +247,6 @@ def test_rule_17_replacement_is_later_than_all_that_the_wrong_state_has_applied(
 
 
 def test_snapshot_waits_for_the_end_of_the_probation(cluster: Cluster) -> None:
-    """The node must keep its log, because as the leader it could not send the snapshot."""
     cluster.start("n3", changes_version=True)
     manager = cluster.nodes["n3"]._runtime.parts.snapshot_manager
     manager.make()
@@ -255,6 +254,19 @@ def test_snapshot_waits_for_the_end_of_the_probation(cluster: Cluster) -> None:
     asked_index = cluster.nodes["n3"].status().last_applied
     cluster.start("n2", changes_version=True)
     assert wait_until(lambda: manager.newest, 60).index >= asked_index
+
+
+def test_stop_on_probation_makes_the_snapshot_that_edited_code_needs(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.start("n3", changes_version=True)
+    assert PROBATION in cluster.settle("n3")
+    applied_index = cluster.nodes["n3"].status().last_applied
+    extension = cluster.nodes["n3"]._runtime.parts.extension
+    monkeypatch.setattr(extension, "is_editable", True)
+    monkeypatch.setattr(extension, "before_stop", lambda: True)
+    cluster.start("n3", changes_version=True)
+    assert cluster.nodes["n3"].status().snapshot_index >= applied_index
 
 
 def test_node_is_repaired_although_its_app_is_not_ready_for_a_snapshot(

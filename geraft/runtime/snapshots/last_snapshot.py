@@ -34,7 +34,7 @@ def make_last_snapshot(parts: NodeComponents) -> None:
     """Make a snapshot if the app's extension wants one."""
     applier, catalogue = parts.applier, parts.snapshot_manager.catalogue
     index = applier.last_whole_index
-    if index <= catalogue.newest_index or applier.on_probation or not parts.snapshot_manager.ended:
+    if index <= catalogue.newest_index or not parts.snapshot_manager.ended:
         return
     try:
         if not parts.store_opener.is_open or not parts.extension.before_stop():
