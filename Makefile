@@ -17,7 +17,7 @@ SETTINGS := setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg)
 # With --dry-run, make still runs each recipe line that names the variable MAKE itself. This other name prevents that.
 SUBMAKE := $(MAKE) --no-print-directory --silent
 # Five processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
-# file, because they may share a cluster. tests/file_order.py orders the files.
+# file, because they may share a cluster. tests/helpers/file_order.py orders the files.
 PROCESSES := 5
 SIDE_BY_SIDE = -n $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 2
 FIRST_TIER := not (slow or extended or long)

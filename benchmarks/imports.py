@@ -4,7 +4,8 @@
 
 Prints medians of the CPU time, and of the time until the program has ended; for `geraft serve`, until the node answers.
 The programs run in turns, so that other load affects all of them. --tree compares several checkouts of geraft.
-`python -X importtime` shows the imported modules and their cost; tests/test_imports.py lists the allowed ones.
+`python -X importtime` shows the imported modules and their cost; tests/root_modules/test_imports.py lists the allowed
+ones.
 """
 
 from __future__ import annotations

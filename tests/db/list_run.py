@@ -98,7 +98,8 @@ class WorkerProcess:
         self._journal, self._read_bytes = self.log.with_suffix(".journal"), 0
         self._journal.touch()
         tests = Path(__file__).resolve().parent.parent
-        paths = [Path(geraft.__file__).parent.parent, tests / "db", tests, tests.parent / "plugins/geraft-django"]
+        plugin = tests.parent / "plugins/geraft-django"
+        paths = [Path(geraft.__file__).parent.parent, tests / "db", tests / "helpers", plugin]
         with self.log.open("a") as errors:
             self.process = start_forked(
                 [json.dumps(settings)],

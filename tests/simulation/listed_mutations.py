@@ -146,7 +146,7 @@ def search(mutation: Mutation) -> tuple[int | None, str]:
 
 
 if __name__ == "__main__":
-    sys.path.insert(1, str(Path(__file__).resolve().parent.parent))
+    sys.path.insert(1, str(Path(__file__).resolve().parent.parent / "helpers"))
     import listed_machines  # noqa: F401  (loaded once, for every fork)
     from broken_package import in_a_fork, may_be_broken
 

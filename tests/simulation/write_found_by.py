@@ -12,7 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "helpers"))
 
 from test_found_mutations import FOUND_BY, FOUND_BY_MANY_SEEDS, MUTATIONS, all_campaigns, campaigns, jobs_of
 
