@@ -12,7 +12,7 @@ from mutations import MUTATIONS
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RULE_FILES = (ROOT / "tests" / "core" / "test_rules.py", ROOT / "tests" / "core" / "test_read_leases.py")
+RULE_FILES = (*sorted(ROOT.glob("tests/core/test_*_rules.py")), ROOT / "tests" / "core" / "test_read_leases.py")
 
 
 def rule_tests_in(file: Path) -> set[str]:
@@ -29,6 +29,7 @@ def test_every_mutation_fits_the_core_and_names_tests_that_exist() -> None:
         assert source.count(mutation.old) == 1, mutation.name
         assert set(mutation.tests) <= rule_tests(), mutation.name
     assert len({mutation.name for mutation in MUTATIONS}) == len(MUTATIONS)
+    assert sum(len(rule_tests_in(file)) for file in RULE_FILES) == len(rule_tests()), "two tests share a name"
 
 
 def test_every_test_of_a_rule_is_proved_by_a_mutation() -> None:
@@ -40,12 +41,8 @@ def test_every_test_of_a_rule_is_proved_by_a_mutation() -> None:
 @pytest.fixture(scope="module")
 def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str] | str]:
     """By mutation: the tests that failed, or another error."""
-    failed: dict[str, set[str] | str] = {}
-    for file in RULE_FILES:
-        names = rule_tests_in(file)
-        mutations = [mutation for mutation in MUTATIONS if mutation.tests[0] in names]
-        failed |= noticed_by(mutations, "core/", file, tmp_path_factory.mktemp("core"))
-    return failed
+    files = {name: file for file in RULE_FILES for name in rule_tests_in(file)}
+    return noticed_by(MUTATIONS, "core/", files, tmp_path_factory.mktemp("core"))
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name.replace(" ", "-"))

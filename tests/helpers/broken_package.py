@@ -18,7 +18,7 @@ import os
 import resource
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -228,13 +228,20 @@ def calls_of(function: Callable[..., None]) -> list[dict[str, Any]]:
     return calls
 
 
-def noticed_by(mutations: Sequence[Mutation], room: str, tests: Path, directory: Path) -> dict[str, set[str] | str]:
+def noticed_by(
+    mutations: Sequence[Mutation], room: str, tests: Path | Mapping[str, Path], directory: Path
+) -> dict[str, set[str] | str]:
     """Return for each mutation the tests that failed, or another error. room: the folder of its file, below geraft/.
 
+    tests: the file of all tests, or the file of each test by its name.
     Uses one process, which imports what the tests need and forks. directory: for its input.
     """
+
+    def id_of(name: str) -> str:
+        return f"{tests if isinstance(tests, Path) else tests[name]}::{name}"
+
     jobs = [
-        [f"{room}{mutation.file}", mutation.old, mutation.new, [f"{tests}::{name}" for name in mutation.tests]]
+        [f"{room}{mutation.file}", mutation.old, mutation.new, [id_of(name) for name in mutation.tests]]
         for mutation in mutations
     ]
     file = directory / "jobs.json"

@@ -249,6 +249,7 @@ def load(path: Path) -> ModuleType:
 
 def all_mutations() -> dict[str, tuple[str, str, str]]:
     """Return file below geraft/, old and new text, by name."""
+    sys.path.append(str(HERE.parent / "core"))  # its mutations.py imports one module for each topic
     core = load(HERE.parent / "core" / "mutations.py").MUTATIONS
     around = load(HERE / "mutations.py").MUTATIONS
     quiesce = load(HERE.parent / "runtime" / "quiescence_mutations.py").MUTATIONS
