@@ -17,7 +17,6 @@ import ctypes
 import os
 import sys
 import weakref
-from collections.abc import Iterable
 from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import ExtensionFileLoader
@@ -98,14 +97,13 @@ def _keep_grpc_objects() -> None:
     _grpc_objects.clear()
 
 
-_listeners: weakref.WeakKeyDictionary[Any, tuple[frozenset[str], int]] = weakref.WeakKeyDictionary()
-"""The listening addresses of each gRPC server of this process. A value is either a set of IP addresses and the port,
-or the path of a Unix socket and 0."""
+_listeners: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+"""The name of the Unix socket on which each gRPC server of this process listens."""
 
 
-def register_listener(server: object, addresses: Iterable[str], port: int) -> None:
-    """Have forked children close the server's listeners and the connections that it has accepted."""
-    _listeners[server] = frozenset(addresses), port
+def register_listener(server: object, socket_name: str) -> None:
+    """Have forked children close the server's listener and the connections that it has accepted."""
+    _listeners[server] = socket_name
 
 
 _private_descriptors: set[int] = set()
@@ -147,21 +145,9 @@ def _close_connections_of_parent() -> None:
             address = None
         finally:
             found.detach()
-        if isinstance(address, str):
-            address = address, 0  # the path of a Unix socket
-        if isinstance(address, tuple) and _is_own_listener(*address[:2]):
+        if address in _listeners.values():
             os.dup2(silent, descriptor, inheritable=False)
     _listeners.clear()
-
-
-def _is_own_listener(address: str, port: int) -> bool:
-    """Return whether a server of geraft listens at this address. The user's program may use the same port on another
-    address."""
-    address = address.removeprefix("::ffff:")  # gRPC accepts IPv4 connections on IPv6 sockets
-    return any(
-        port == own and (address in addresses or not addresses.isdisjoint(("0.0.0.0", "::")))
-        for addresses, own in _listeners.values()
-    )
 
 
 def _after_fork() -> None:

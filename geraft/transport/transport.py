@@ -26,7 +26,7 @@ from geraft.transport.members.liveness import PeerExitDetector
 from geraft.transport.members.multiplexer import GroupServer, Multiplexer
 from geraft.transport.members.peer import PeerLink
 from geraft.transport.members.peer_inbound import FramedPeerService
-from geraft.transport.members.peer_streams import GrpcPeerConnection, PeerConnection, PeerConnectionOwner
+from geraft.transport.members.peer_streams import PeerConnection, PeerConnectionOwner
 from geraft.transport.members.peer_streams_frames import FramedPeerConnection
 from geraft.transport.members.read_questions import OnReadIndex
 from geraft.transport.protocol.dialer import Dialer
@@ -35,7 +35,6 @@ from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.name_keeper import NameKeeper
 from geraft.transport.protocol.resolver import lookup_failure
 from geraft.transport.services import Services, SnapshotSink
-from geraft.transport.serving import port
 from geraft.transport.serving.authorization import authorizer_for
 from geraft.transport.serving.health import HealthService, NodeHealth
 from geraft.transport.serving.http_server import HttpServer
@@ -148,7 +147,7 @@ class Transport:
                 listen,
                 config,
                 server_limits.slots_max,
-                hub=hub if port.OWN else None,
+                hub=hub,
                 frames=frames.serve,
                 http=HttpServer(health, authorizer, services.visit, services.run_blocking).serve,
                 tls=tls,
@@ -226,9 +225,7 @@ class Transport:
         """Open the connection for a peer link. It has streams of its own, or with a multiplexer uses the shared link
         to the peer's process."""
         if self._multiplexer is None:
-            if port.OWN:
-                return FramedPeerConnection(link, self._mode, self._hub, self._config, self._dialer)
-            return GrpcPeerConnection(link, self._mode, self._config, self._dialer)
+            return FramedPeerConnection(link, self._mode, self._hub, self._config, self._dialer)
         process = self._multiplexer.link_to(self._dialer.reached_at(link.address), link.peer)
         return process.connection_for(self._services.group, link)
 

@@ -110,7 +110,6 @@ def test_leader_requests_share_the_call_connection_or_fall_back_to_grpc(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An earlier release accepts calls in frames, and answers requests for the leader over gRPC only."""
-    monkeypatch.setattr(port, "OWN", True)
     connections: list[object] = []
     meet = port.Port._serve
     monkeypatch.setattr(port.Port, "_serve", lambda port, sock: connections.append(sock) or meet(port, sock))
@@ -135,7 +134,6 @@ def test_leader_requests_share_the_call_connection_or_fall_back_to_grpc(
 
 
 def test_request_ends_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port, "OWN", True)
     halted = threading.Event()
     with lone_leader() as node, Client(node.address) as client:
         client.commit(b"x", 20)

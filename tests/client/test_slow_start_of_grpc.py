@@ -16,7 +16,7 @@ from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.transport.protocol.dialer import channel_options
-from geraft.transport.serving import grpc_server, port
+from geraft.transport.serving import grpc_server
 
 pytestmark = pytest.mark.slow  # each test waits for the start
 
@@ -37,7 +37,6 @@ def leader_and_follower(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[RaftN
 
     monkeypatch.setattr("geraft.transport.protocol.dialer.channel_options", connect_impatiently)
     monkeypatch.setattr(ServerConnection, "send_unary", lambda *_: False)  # as with a node of an earlier release
-    monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr(grpc_server, "_grpc_server", make_slowly)
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     with ExitStack() as running:

@@ -16,6 +16,7 @@ import pytest
 from click.testing import CliRunner
 from cluster_stories import NEVER_SECONDS
 from node_stories import key_value_app, running
+from transport.grpc_only import use_frames
 
 import geraft
 from geraft import kv, recovery
@@ -35,7 +36,6 @@ from geraft.threads.hub import acquire_client_hub, release_hub
 from geraft.threads.native import monotonic
 from geraft.transport.clients.call_client_frames import FramedCallStream
 from geraft.transport.protocol.dialer import Dialer
-from geraft.transport.serving import port
 from geraft.web import answer_to
 
 pytestmark = pytest.mark.slow
@@ -109,7 +109,7 @@ def test_rule_22_client_calls_no_other_cluster_with_the_same_list(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, level_max: int, has_frames: bool
 ) -> None:
     """Without polls, only the connection that would carry a call can show that the server has changed."""
-    monkeypatch.setattr(port, "OWN", has_frames)
+    use_frames(monkeypatch, has_frames)
     monkeypatch.setattr(poller, "POLL_SECONDS", 60.0)
     monkeypatch.setattr(checked_requests, "CHECKED_SECONDS", 60.0)
     config, address = geraft.Config(feature_level_max=level_max), machine.address
@@ -462,7 +462,7 @@ def test_directory_follows_its_own_restore(machine: Machine) -> None:
 @pytest.mark.parametrize("has_frames", [True, False])
 def test_rule_22_member_forwards_nothing_to_another_store(monkeypatch: pytest.MonkeyPatch, has_frames: bool) -> None:
     """The founder returns with an empty store and leads a second cluster with the same id. Its learner keeps it."""
-    monkeypatch.setattr(port, "OWN", has_frames)
+    use_frames(monkeypatch, has_frames)
     first, second, third = free_addresses(3)
     storages = {"n1": geraft.MemoryStorage(), "n2": geraft.MemoryStorage()}
     with running(members={"n1": first}, storage=storages.__getitem__) as nodes:

@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
+from transport.grpc_only import use_frames
 
 from geraft import (
     Client,
@@ -30,7 +31,6 @@ from geraft.names import ID_CHARACTERS_MAX
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_batch, encode_session_write
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport.serving import port
 
 MESSAGE_BYTES = 2 * MIB
 COMMAND_BYTES = MESSAGE_BYTES - ENVELOPE_BYTES
@@ -162,7 +162,7 @@ def test_answer_larger_than_the_memory_budget_gets_a_final_error_with_the_limit(
     limit = config.waiting_bytes_max - 2 * (7 + 1024)  # The call itself counts twice, and its request has seven digits.
     refusal = f"the answer has {limit + 1} bytes, more than the {limit} that waiting_bytes_max of the node allows"
     members = dict(zip(IDS[:2], free_addresses(2), strict=True))
-    monkeypatch.setattr(port, "OWN", in_frames)
+    use_frames(monkeypatch, in_frames)
     with ExitStack() as stack:
         nodes = {
             id: stack.enter_context(

@@ -21,7 +21,6 @@ from geraft.testing.cluster import free_addresses
 from geraft.transport.protocol import dialer, name_keeper, resolver
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.resolver import NameNotResolved, host_name, lookup_failure, resolve
-from geraft.transport.serving import port
 
 FOREVER = 1e6
 impatient = pytest.mark.real_limits(connection_fresh_lookup_seconds=0.01, connection_lookup_seconds=FOREVER)
@@ -139,7 +138,6 @@ def test_late_answer_ends_a_connection_to_the_old_address(
     names: NameServer, certificates: Certificates, has_tls: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended: list[Any] = []
-    monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr(dialer, "shut", ended.append)
     tls = certificates.tls("n1") if has_tls else None
     with Peer("n1", tls=tls) as node:

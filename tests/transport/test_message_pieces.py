@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
+from grpc_only import use_frames
 from test_frames import End, Pieces, connected, cut, taken
 from transport_harness import MESSAGE_BYTES_MAX, Peer, Process, batch, wait_until
 
@@ -27,7 +28,6 @@ from geraft.transport.clients.call_client_frames import FramedCallStream
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.frames import HEAD, LAST, PIECE, PREFACE, UNHEARD_SECONDS, frame
 from geraft.transport.protocol.wire import BadMessage
-from geraft.transport.serving import port
 from geraft.transport.serving.limits import UNTAKEN_SECONDS, MemoryBudget
 
 pytestmark = pytest.mark.slow
@@ -214,7 +214,7 @@ def result(call: Call) -> bytes:
     return answer
 
 
-def test_small_calls_overtake_large_commands_and_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_calls_overtake_large_commands_and_answers() -> None:
     with Peer("n1") as node, over_a_narrow_way(node) as (stream, way):
         way.let_through(MIB)
         begun = way.passed_bytes
@@ -269,7 +269,7 @@ def test_a_large_read_longer_than_an_attempt_is_sent_once(monkeypatch: pytest.Mo
 def test_a_large_entry_arrives_over_grpc_although_pings_are_delayed(
     monkeypatch: pytest.MonkeyPatch, of_groups: bool
 ) -> None:
-    monkeypatch.setattr(port, "OWN", False)
+    use_frames(monkeypatch, False)
     with ExitStack() as ends:
         if of_groups:
             n1, n2 = (ends.enter_context(Process("a", node_id=id)).peers["a"] for id in ("n1", "n2"))

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from grpc_only import use_frames
 from transport_harness import Peer, batch, wait_until
 
 from geraft import config as settings
@@ -36,7 +37,6 @@ from geraft.transport.members import peer_streams
 from geraft.transport.members.peer_streams import GrpcPeerConnection
 from geraft.transport.members.peer_streams_frames import FramedPeerConnection
 from geraft.transport.protocol.dialer import channel_options
-from geraft.transport.serving import port
 
 HERE = Path(__file__).parent
 ENDLESS_SECONDS = 3600.0
@@ -46,7 +46,7 @@ ENDLESS_SECONDS = 3600.0
 @pytest.fixture(autouse=True, params=[False, True], ids=["grpc", "frames"])
 def frames(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """Whether members use frames; every test must pass either way."""
-    monkeypatch.setattr(port, "OWN", request.param)
+    use_frames(monkeypatch, request.param)
     return bool(request.param)
 
 

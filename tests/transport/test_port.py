@@ -18,6 +18,7 @@ from typing import Any
 
 import grpc
 import pytest
+from grpc_only import GrpcOnlyServer, use_frames
 from transport_harness import CLUSTER, CONFIG, Peer, batch, wait_until
 from wire_messages import Messages
 
@@ -61,10 +62,8 @@ BAD = {
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Peer]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(port, "OWN", True)
-        with Peer("n1") as peer:
-            yield peer
+    with Peer("n1") as peer:
+        yield peer
 
 
 def test_a_server_stopped_during_its_start_frees_its_port() -> None:
@@ -87,9 +86,8 @@ def test_a_stopped_server_ends_the_threads_of_its_handlers(has_own_port: bool) -
     with ExitStack() as stack:
         hub = acquire_hub()
         stack.callback(release_hub, hub)
-        server = RaftServer(
-            lambda: [handler], mode_for(hub), "127.0.0.1:0", CONFIG, 10, hub=hub if has_own_port else None
-        )
+        kind = RaftServer if has_own_port else GrpcOnlyServer
+        server = kind(lambda: [handler], mode_for(hub), "127.0.0.1:0", CONFIG, 10, hub=hub)
         stack.callback(server.stop)
         server.start()
         with grpc.insecure_channel(server.address) as channel:
@@ -246,7 +244,6 @@ def test_connections_with_garbage_are_closed(stranger: Stranger, message: bytes)
 
 @pytest.mark.real_limits(connection_first_bytes_seconds=3600.0)
 def test_unidentified_connections_block_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr(port, "UNKNOWN_MAX", 5)
     with Peer("n1") as node, ExitStack() as stack:
         silent = [stack.enter_context(Stranger(node)) for _ in range(12)]
@@ -440,7 +437,6 @@ def test_an_endless_request_is_ended(node: Peer) -> None:
 
 def test_grpc_starts_once_with_the_first_grpc_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Members and geraft's clients use frames, so most nodes need no gRPC threads."""
-    monkeypatch.setattr(port, "OWN", True)
     started: list[object] = []
     make_server = grpc_server._grpc_server
     monkeypatch.setattr(grpc_server, "_grpc_server", lambda *args: started.append(1) or make_server(*args))
@@ -457,7 +453,6 @@ def test_grpc_starts_once_with_the_first_grpc_callers(monkeypatch: pytest.Monkey
 
 
 def test_stopping_a_node_while_grpc_starts_leaves_no_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port, "OWN", True)
     starting, go_on, ended = threading.Event(), threading.Event(), threading.Event()
     make_server = grpc_server._grpc_server
 
@@ -480,7 +475,6 @@ def test_stopping_a_node_while_grpc_starts_leaves_no_server(monkeypatch: pytest.
 
 
 def test_a_connection_is_closed_if_grpc_cannot_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port, "OWN", True)
     with Peer("n1") as node:
         kept = set(forks._private_descriptors)
         with monkeypatch.context() as busy, Stranger(node) as caller:
@@ -495,7 +489,6 @@ def test_a_connection_is_closed_if_grpc_cannot_start(monkeypatch: pytest.MonkeyP
             caller.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             assert caller.ended()
         monkeypatch.undo()
-        monkeypatch.setattr(port, "OWN", True)
         with grpc.insecure_channel(node.address) as channel:  # the next connection tries again
             assert RaftStub(channel).RequestClusterInfo(pb.ClusterInfoReq()).cluster_id == CLUSTER
 
@@ -547,10 +540,7 @@ def test_a_slow_reader_delays_only_its_own_answers(node: Peer) -> None:
         assert stub.RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=20).message == b"echo w"
 
 
-def test_port_0_picks_one_port_for_every_address_of_a_name(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(port, "OWN", True)
+def test_port_0_picks_one_port_for_every_address_of_a_name() -> None:
     with Peer("n1", "localhost:0") as node:
         _, number = split_address(node.address)
         assert number
@@ -592,10 +582,10 @@ def test_a_member_that_does_not_read_replies_is_disconnected(node: Peer, monkeyp
 def test_a_member_without_frames_is_reached_over_grpc_until_it_supports_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
     monkeypatch.setattr(peer_streams_frames, "UNSURE_SECONDS", 0.5)
-    monkeypatch.setattr(port, "OWN", False)
+    use_frames(monkeypatch, False)
     vote = RequestVote(sender="n1", sender_store="store-n1", term=7, last_entry=EntryId(0, 0))
     with Peer("n2") as earlier, Peer("n1") as n1:
-        monkeypatch.setattr(port, "OWN", True)
+        use_frames(monkeypatch, True)
         address = earlier.address
         n1.transport.set_peers({"n2": address})
         n1.transport.send("n2", vote)  # sent only once, so it must not be lost during the detection
@@ -615,9 +605,9 @@ def test_frames_are_tried_again_after_a_member_restarts(monkeypatch: pytest.Monk
     """Even if gRPC has reconnected before there was anything to send."""
     monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
     monkeypatch.setattr(peer_streams_frames, "UNSURE_SECONDS", 0.5)
-    monkeypatch.setattr(port, "OWN", False)
+    use_frames(monkeypatch, False)
     with Peer("n2") as earlier, Peer("n1") as n1:
-        monkeypatch.setattr(port, "OWN", True)
+        use_frames(monkeypatch, True)
         address = earlier.address
         n1.transport.set_peers({"n2": address})
         connection: Any = n1.transport._links["n2"]._connection
@@ -636,7 +626,6 @@ def test_a_member_that_closes_on_every_hello_is_reached_over_grpc_for_a_while(mo
     """A proxy may close connections with an unknown protocol, or the member was down."""
     monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
     monkeypatch.setattr(peer_streams_frames, "UNSURE_SECONDS", 0.5)
-    monkeypatch.setattr(port, "OWN", True)
     with Peer("n2") as n2, Peer("n1") as n1:
         served = n2.transport._server._port  # type: ignore[union-attr]
         assert served is not None

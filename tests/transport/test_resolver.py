@@ -20,7 +20,6 @@ from geraft.testing.cluster import free_addresses
 from geraft.transport.protocol import dialer, resolver
 from geraft.transport.protocol.dialer import Dialer, LazyChannel
 from geraft.transport.protocol.unary_call import UnaryCall, error_for_caller
-from geraft.transport.serving import port
 
 NAME = "pi1.localhost:7001"
 ask_system = resolver._ask_system
@@ -91,10 +90,7 @@ def test_channel_tries_all_addresses_of_a_name(names: NameService, has_ipv6: boo
         assert outcome(send(channel)) == "answered"
 
 
-def test_channel_to_a_name_checks_the_certificate(
-    names: NameService, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(port, "OWN", True)
+def test_channel_to_a_name_checks_the_certificate(names: NameService, certificates: Certificates) -> None:
     tls = certificates.tls("n2")
     with Peer("n1", tls=certificates.tls("n1")) as node, opened(tls, "n1") as right, opened(tls, "n3") as wrong:
         names.places = [split_address(node.address)]

@@ -40,7 +40,7 @@ from geraft.transport.clients.audit_log import ACT_CHARACTERS_MAX
 from geraft.transport.members import multiplexer, peer_streams_frames
 from geraft.transport.protocol.dialer import Dialer, LazyChannel
 from geraft.transport.protocol.frames import PREFACE, frame
-from geraft.transport.serving import port, tls_terminator
+from geraft.transport.serving import tls_terminator
 from geraft.transport.serving.authorization import RPC_ROLES
 from geraft.transport.serving.health import HEALTH_SERVICE, REFLECTION_SERVICE
 
@@ -52,11 +52,9 @@ MESSAGES = Messages(CLUSTER)
 @pytest.fixture
 def node(certificates: Certificates) -> Iterator[Peer]:
     """Each test has its own node, because a message of an earlier test may arrive late."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(port, "OWN", True)
-        with Peer("n1", tls=certificates.tls("n1")) as peer:
-            peer.leader = "n1", peer.address
-            yield peer
+    with Peer("n1", tls=certificates.tls("n1")) as peer:
+        peer.leader = "n1", peer.address
+        yield peer
 
 
 def credentials_of(who: str, certificates: Certificates) -> str:
@@ -178,7 +176,6 @@ def test_rule_16_shared_streams_are_checked_against_the_certificate(certificates
 def test_members_connect_without_a_pause_after_either_has_renewed_its_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renewed: str, has_groups: bool
 ) -> None:
-    monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr("geraft.transport.members.peer.monotonic", lambda: 1.0)  # no pause ever ends
     certificates = Certificates(tmp_path)
     tls = {id: certificates.tls(id) for id in ("n1", "n2")}

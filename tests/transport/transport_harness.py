@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import gevent
+from grpc_only import GrpcOnlyServer
 
 from geraft.calls.requests import INDEX_KINDS, AdminRequest, Call, CallKind, TransferRequest
 from geraft.config import Config
@@ -252,13 +253,14 @@ class Process:
         self.hub = acquire_hub()
         mode = mode_for(self.hub)
         self.multiplexer = Multiplexer(self.hub, CONFIG, tls)
-        self._server = RaftServer(
+        kind = RaftServer if tls is not None else GrpcOnlyServer
+        self._server = kind(
             lambda: [self.multiplexer],
             mode,
             "127.0.0.1:0",
             CONFIG,
             self.multiplexer.server_limits.slots_max,
-            hub=self.hub if tls is not None else None,
+            hub=self.hub,
             tls=tls,
             authorizer=self.multiplexer.authorizer,
         )

@@ -15,13 +15,14 @@ if "--patched" in sys.argv:
 import subprocess
 import time
 
+import pytest
 from gevent import monkey as state
+from grpc_only import use_frames
 from transport_harness import Peer, batch, wait_until
 
 from geraft.core.messages import AppendEntriesReply
-from geraft.transport.serving import port
 
-port.OWN = "--frames" in sys.argv
+use_frames(pytest.MonkeyPatch(), "--frames" in sys.argv)
 allocate = state.get_original("_thread", "allocate_lock")
 
 

@@ -21,7 +21,6 @@ from geraft.threads.stalls import Stall, WatchedHub, stall_detector
 from geraft.threads.uwsgi import check_threads_enabled
 from geraft.transport.members.multiplexer import Multiplexer
 from geraft.transport.protocol.grpc_mode import mode_for
-from geraft.transport.serving import port
 from geraft.transport.serving.http_server import HttpServer, WsgiApplication
 from geraft.transport.serving.server import HostedHandler, HostedServer, RaftServer
 
@@ -105,7 +104,7 @@ class SharedRuntime:
                     self._listen,
                     self.config,
                     multiplexer.server_limits.slots_max,
-                    hub=hub if port.OWN else None,
+                    hub=hub,
                     http=HttpServer(multiplexer.health, multiplexer.authorizer, self._pages, self.threads.start).serve,
                     tls=self._tls,
                     authorizer=multiplexer.authorizer,

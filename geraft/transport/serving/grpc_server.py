@@ -1,11 +1,10 @@
-"""The gRPC server of a node. Usually the node's port (port.py) relays connections to it, and it starts at the first
-connection that needs gRPC."""
+"""The gRPC server of a node. The node's port (port.py) relays connections to it, and it starts at the first connection
+that needs gRPC."""
 
 from __future__ import annotations
 
 import os
 import resource
-import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
@@ -18,14 +17,12 @@ from geraft.common.forks import (
 )
 from geraft.common.platform import PrivateSocket, make_short_directory
 from geraft.config import Config
-from geraft.errors import AddressInUse, ConfigError, NodeStopped
-from geraft.names import join_address, split_address
+from geraft.errors import ConfigError, NodeStopped
 from geraft.threads.native import interpreter_is_ending, native_lock
 from geraft.threads.single_flight import SingleFlight
 from geraft.transport.protocol.frames import UNHEARD_SECONDS
 from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
-from geraft.transport.serving.listening_sockets import check_address_free
 
 
 def check_socket_directory() -> None:
@@ -45,11 +42,6 @@ frames.UNHEARD_SECONDS.
 """
 UNREAD_BYTES_MAX = 256 * 1024
 """Limit for the data of one RPC that gRPC buffers before a handler reads it."""
-
-
-def _listen(server: grpc.Server, address: str) -> int:
-    """Listen with gRPC and return the port number. Raises RuntimeError."""
-    return server.add_insecure_port(address)
 
 
 def _connections_max() -> int:
@@ -105,32 +97,6 @@ def _grpc_server(
         options=[("grpc.so_reuseport", 0), *server_options(config.message_bytes_max)],
         maximum_concurrent_rpcs=rpcs_max,
     )
-
-
-def listen(
-    address: str,
-    handlers: Sequence[grpc.GenericRpcHandler],
-    executor: Any,
-    config: Config,
-    rpcs_max: int,
-) -> tuple[grpc.Server, str]:
-    """Create a gRPC server and bind it to the address. Call this only where gRPC may be used.
-
-    Returns the server, which is not started yet, and the address with the actual port. Port 0 picks a free port. Raises
-    AddressInUse, or ConfigError if this machine does not have the address.
-    """
-    host, _ = split_address(address)
-    check_address_free(address)
-    server = _grpc_server(handlers, executor, config, rpcs_max)
-    try:
-        port = _listen(server, address)
-    except RuntimeError as error:
-        raise AddressInUse(
-            f"gRPC can't listen on {address}, which another process may just have bound: {error}"
-        ) from None
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    register_listener(server, (str(where[0]) for *_, where in found), port)
-    return keep_after_fork(server), join_address(host, port)
 
 
 def start_server(server: grpc.Server) -> None:
@@ -194,7 +160,7 @@ class LazyGrpcServer:
             server_socket = PrivateSocket(lambda name: server.add_insecure_port(f"unix:{name}"))
         except RuntimeError as error:
             raise ConfigError(f"gRPC can't listen on a socket in a directory for temporary files: {error}") from None
-        register_listener(server, (server_socket.name,), 0)
+        register_listener(server, server_socket.name)
         try:
             start_server(keep_after_fork(server))
         except NodeStopped:

@@ -52,9 +52,6 @@ from geraft.transport.serving.unix_socket import listen_unix
 
 log = Logger(__name__)
 
-OWN = True
-"""Whether the node's hub owns the port and members use frames. Otherwise gRPC owns it, and all messages use gRPC."""
-
 UNKNOWN_MAX = 256
 """Maximum number of connections that are not identified yet. A further connection evicts the oldest one."""
 LOG_SECONDS = 10.0

@@ -188,7 +188,7 @@ class RaftHandlers:
 class RaftServer:
     """A server with its own port. It serves the given handlers, and reflection if the config enables it.
 
-    hub: the hub that owns the port and relays gRPC connections. Without a hub, gRPC owns the port.
+    hub: the hub that owns the port and relays gRPC connections.
     frames, http: servers for the other protocols of the port.
     tls, authorizer: credentials and authorization; None for a server without TLS.
     """
@@ -201,7 +201,7 @@ class RaftServer:
         config: Config,
         rpcs_max: int,
         *,
-        hub: HubThread | None = None,
+        hub: HubThread,
         frames: ServeConnection | None = None,
         http: ServeHttp | None = None,
         tls: Tls | None = None,
@@ -215,7 +215,7 @@ class RaftServer:
         """
         self._hub = hub
         self._terminator = (
-            TlsTerminator(hub, tls, authorizer) if hub and tls and isinstance(authorizer, TlsAuthorizer) else None
+            TlsTerminator(hub, tls, authorizer) if tls and isinstance(authorizer, TlsAuthorizer) else None
         )
         self._authorizer = authorizer or Authorizer()
         self._insecure = insecure
@@ -228,7 +228,6 @@ class RaftServer:
         self._executor = mode.executor(self._rpcs_max)
         self._listen = listen
         self._config = config
-        self._server: grpc.Server | None = None
         self._behind: LazyGrpcServer | None = None
         self._stopped = False
         self.address = ""
@@ -247,11 +246,6 @@ class RaftServer:
 
     def _start(self) -> None:
         mode, executor, config, rpcs_max = self._mode, self._executor, self._config, self._rpcs_max
-        if self._hub is None:
-            server, self.address = grpc_server.listen(self._listen, self._served(), executor, config, rpcs_max)
-            grpc_server.start_server(server)
-            self._server = server
-            return
         listeners, address, exposed = bind(self._listen)
         try:
             if exposed and (self._terminator is None or self._terminator.accepts_plaintext):
@@ -277,25 +271,22 @@ class RaftServer:
     def listen_unix(self, path: str, serve: ServeConnection) -> None:
         """Also listen on a Unix socket at this path, for processes of the same user. Call this after `start`. Raises
         OSError."""
-        if self._port is not None and self._hub is not None:
+        if self._port is not None:
             self._hub.call(self._port.listen_unix, path, serve, timeout_seconds=START_SECONDS)
 
     def stop(self, grace_seconds: float = 0.5, timeout_seconds: float = 5.0) -> None:
         """Accept no more RPCs, and give the running RPCs grace_seconds to finish. Returns within timeout_seconds."""
         self._stopped = True  # before anything else, for a start in progress
-        server, self._server = self._server, None
         behind, self._behind = self._behind, None
         port, self._port = self._port, None
         try:
-            if port is not None and self._hub is not None:
+            if port is not None:
                 self._hub.call(port.close, timeout_seconds=timeout_seconds)
         finally:
             if behind is not None:
                 behind.stop(grace_seconds, timeout_seconds)
-            if server is not None:
-                grpc_server.stop_server(server, self._mode, grace_seconds, timeout_seconds)
             self._executor.shutdown(wait=False)  # gRPC leaves that to the executor's owner
-            if port is not None and self._hub is not None:
+            if port is not None:
                 self._hub.call(port.end, END_SECONDS, timeout_seconds=timeout_seconds)
 
 
