@@ -13,6 +13,7 @@ import grpc
 
 from geraft.client.gateway import Gateway
 from geraft.common.forks import keep_after_fork
+from geraft.common.no_ops import return_zero
 from geraft.errors import GeraftError, NodeForked, NodeStopped
 from geraft.threads.forked_greenlets import bound_to_process
 from geraft.threads.native import monotonic
@@ -254,7 +255,7 @@ class _Method:
         """Whether the call may upload so much data that pings would be delayed behind it on a slow link."""
         if self.kind.startswith("stream"):
             return self.kind == "stream_unary"
-        size_bytes = len(request) if isinstance(request, bytes) else getattr(request, "ByteSize", int)()
+        size_bytes = len(request) if isinstance(request, bytes) else getattr(request, "ByteSize", return_zero)()
         return size_bytes > UPLOAD_BYTES
 
     def on(self, channel: grpc.Channel) -> Any:

@@ -15,6 +15,7 @@ from geraft.client.leader_search import LeaderSearch
 from geraft.client.poller import POLL_SECONDS, patience_until
 from geraft.client.server_connections import ServerConnections
 from geraft.client.single_requests import RequestSender
+from geraft.common.no_ops import do_nothing
 from geraft.errors import (
     Unreachable,
     WrongCluster,
@@ -110,7 +111,7 @@ class CheckedRequests:
         return checked.metadata
 
 
-def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float, check: Callable[[], None] = lambda: None) -> T:
+def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float, check: Callable[[], None] = do_nothing) -> T:
     """Return ask(). Repeat it until the deadline while the server accepts the connection but does not respond.
 
     A node starts gRPC for its first caller. On a busy machine that takes longer than gRPC waits for a connection. The

@@ -9,6 +9,7 @@ kept_sources.py       a running process keeps its release while another one is i
 logs.py               loggers that work on every thread, and the audit log
 mod_wsgi.py           rejects what would hang in a subinterpreter of mod_wsgi
 moved_modules.py      the earlier import paths of modules that have moved
+no_ops.py             the defaults of optional callbacks
 phases.py             the phases in the life of a node
 platform.py           differences between Linux and macOS
 private_names.py      one warning for each missing private name of gevent, gunicorn or uvicorn

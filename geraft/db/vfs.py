@@ -79,17 +79,20 @@ def wait_within_sqlite(wait: Callable[..., object], *arguments: object) -> None:
     call_in_this_process(wait, *arguments)
 
 
+# The constant callbacks of files are built-in functions, because APSW would drop an exception that a signal handler
+# raises inside a Python callback.
+_return_zero = int
+_return_false = bool
+_do_nothing = bool
+
+
 class _VirtualFile:
-    """Base class with the VFS file callbacks that only return a constant.
+    """Base class with the VFS file callbacks that only return a constant."""
 
-    These callbacks are built-in functions, because APSW would drop an exception that a signal handler raises inside a
-    Python callback.
-    """
-
-    xDeviceCharacteristics = int
+    xDeviceCharacteristics = _return_zero
     xSectorSize = staticmethod(partial(int, PAGE_BYTES))
-    xCheckReservedLock = bool
-    xSync = bool
+    xCheckReservedLock = _return_false
+    xSync = _do_nothing
 
     _apsw = apsw
     """A reference that keeps the apsw module alive while a file is open.
@@ -406,7 +409,7 @@ class DatabaseFile(_VirtualFile):
 class JournalFile(_VirtualFile):
     """SQLite's rollback journal, which holds the earlier content of each changed page."""
 
-    xLock = xUnlock = xClose = bool
+    xLock = xUnlock = xClose = _do_nothing
     xFileControl = staticmethod(partial(min, False))
 
     def __init__(self, main: DatabaseFile) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 
 from geraft.common.kept_sources import keep_sources
 from geraft.common.logs import Logger
+from geraft.common.no_ops import do_nothing, return_false
 from geraft.common.this_process import note_loaded_site
 from geraft.node.gunicorn_master import NO_EARLY_START, find_worker, worker_has
 
@@ -32,7 +33,7 @@ RETRY_SECONDS_MAX = 30.0
 _unfinished_loads: list[Callable[[], object]] = []
 
 
-def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[], object] = lambda: None) -> None:
+def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[], object] = do_nothing) -> None:
     """If a web server is loading the caller's site, call `open_node` in the background in each of its workers, until
     it succeeds. Otherwise open nothing. Never waits for the node.
 
@@ -76,7 +77,7 @@ def _start_with_gunicorn_worker(start: Callable[[], None]) -> bool:
     return worker is not None
 
 
-def _start(open_node: Callable[[], object], is_loading: Callable[[], bool] = lambda: False) -> None:
+def _start(open_node: Callable[[], object], is_loading: Callable[[], bool] = return_false) -> None:
     from geraft.client.retry import exponential_pause
     from geraft.threads.forked_greenlets import daemon_thread
     from geraft.threads.waiters import sleep

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from geraft.app import RaftApp
+from geraft.common.no_ops import return_false
 from geraft.errors import Refused, StorageError
 from geraft.objects.registry import schema_checksums
 from geraft.objects.state_machine.user_class import UserClassChecks
@@ -60,7 +61,7 @@ class ObjectExtension(NodeExtension):
     def before_restore(
         self, state: StoredState, read_log: Callable[[int, int, int], list[EntryBatch]]
     ) -> Mapping[int, StorageError]:
-        is_for_database = self.may_change_files or (lambda command: False)
+        is_for_database = self.may_change_files or return_false
         self._checks.name_guard.begin(state, read_log, is_for_database=is_for_database, is_wrapped=self._has_user_app)
         return {}
 

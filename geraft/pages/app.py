@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import geraft.common.same_release  # noqa: F401
 from geraft.app import LogTime, MakeSnapshot
+from geraft.common.no_ops import return_false, return_zero
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt, StorageError
 from geraft.files import wait_for_disk
@@ -127,12 +128,12 @@ class DatabasesApp(TimedAppAdapter):
         self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set the app's state_hash
         self._use_directory("")
         self._read_entry: ReadEntry | None = None
-        self._writes_behind: Callable[[], bool] = bool
+        self._writes_behind: Callable[[], bool] = return_false
         self._count_voters: Callable[[], int] | None = None
         self.space_use = SpaceUse(self.state_of)
-        self._wall_clock: Callable[[], float] = float
+        self._wall_clock: Callable[[], float] = return_zero
         self._node_id = ""
-        self._term_began_us: Callable[[], int] = int
+        self._term_began_us: Callable[[], int] = return_zero
         self._last_applied: tuple[LogTime | None, float] = None, 0.0
         """The log time of the last entry, and the node's wall clock when it applied that entry."""
         self._has_shrunk = False

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from geraft.calls.requests import Call, CallKind
 from geraft.common.logs import Logger
+from geraft.common.no_ops import do_nothing
 from geraft.core.quorum import is_quorum
 from geraft.core.raft import Raft
 from geraft.errors import DiskFull
@@ -90,7 +91,7 @@ class DiskReserve:
         """Whether the app has removed data since the disk became low, and since the last snapshot for that reason."""
         self.has_met_shortage = False
         """Whether this leader has got a write while a voter lacked room for growth, but not for an empty entry."""
-        self.on_measured: Callable[[], None] = lambda: None
+        self.on_measured: Callable[[], None] = do_nothing
         """A function that measures more, on the same thread. It may raise OSError."""
         self._written_bytes = 0
         self._measure_at = 0.0

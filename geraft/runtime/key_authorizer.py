@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from geraft.app import RaftApp
 from geraft.calls.requests import Call, CallKind
 from geraft.common.logs import audit
+from geraft.common.no_ops import return_none
 from geraft.errors import AccessDenied
 from geraft.feeds.items import FeedItem, FeedPage
 from geraft.names import printable
@@ -30,7 +31,7 @@ class KeyAuthorizer:
     rules: returns the access rules after the last applied entry; None if there are none.
     """
 
-    def __init__(self, app: RaftApp | None = None, rules: Callable[[], AccessRules | None] = lambda: None) -> None:
+    def __init__(self, app: RaftApp | None = None, rules: Callable[[], AccessRules | None] = return_none) -> None:
         self._keys_of = keys_reader(app)
         self.rules = rules
         self._logged_at: dict[tuple[str, str], float] = {}

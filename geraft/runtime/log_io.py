@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from geraft.common.logs import Logger
+from geraft.common.no_ops import do_nothing
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot, Send
 from geraft.core.entries import EntryBatch
 from geraft.core.events import EntriesLoaded, LogCompacted, Persisted, SnapshotRecorded
@@ -59,7 +60,7 @@ class LogWriter(WorkerThread):
         on_crash: Callable[[BaseException], None],
         pool: ThreadPool | None = None,
         *,
-        on_written: Callable[[int], None] = lambda size_bytes: None,
+        on_written: Callable[[int], None] = do_nothing,
         traced: TraceSpans | None = None,
     ) -> None:
         super().__init__("geraft log writer", on_crash, pool)

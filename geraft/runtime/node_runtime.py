@@ -14,6 +14,7 @@ from geraft.app import RaftApp
 from geraft.calls.readiness_read import SharedRead, why_not_current
 from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.common.logs import Logger
+from geraft.common.no_ops import return_true
 from geraft.config import Config
 from geraft.core.snapshots import Snapshot
 from geraft.errors import BootstrapRefused, ConfigError, ReadTimeout, StoreOutdated
@@ -122,7 +123,7 @@ class NodeRuntime:
         self._standing = StandingWatch(spec, parts, self.report.run_id, self._seeds)
         self.on_outdated: Callable[[StoreOutdated], None] = self.failed
         """Called on the hub if the running node finds its store outdated, and can join again without it."""
-        self.will_last: Callable[[], bool] = lambda: True
+        self.will_last: Callable[[], bool] = return_true
         """Returns False while the node runs only for processes that are expected to end soon. It may block."""
 
     def _seeds(self) -> SeedClient:

@@ -25,6 +25,7 @@ from typing import IO, Self, TypeVar
 
 import geraft
 from geraft.client import Client
+from geraft.common.no_ops import return_empty_tuple
 from geraft.common.platform import stands_still
 from geraft.common.time_limits import DefaultSeconds, call_limit, time_limits
 from geraft.errors import GeraftError
@@ -259,9 +260,9 @@ class Cluster:
         members: Mapping[str, str] | None = None,
         listen: Mapping[str, str] | None = None,
         options: Iterable[str] = (),
-        options_of: Callable[[str], Iterable[str]] = lambda node: (),
+        options_of: Callable[[str], Iterable[str]] = return_empty_tuple,
         patched: int = 0,
-        prefix_of: Callable[[str], Iterable[str]] = lambda node: (),
+        prefix_of: Callable[[str], Iterable[str]] = return_empty_tuple,
         certificates: Certificates | None = None,
         secret: str | None = None,
     ) -> None:
@@ -524,7 +525,7 @@ class LinkedCluster(Cluster):
         size: int = 3,
         *,
         options: Iterable[str] = (),
-        options_of: Callable[[str], Iterable[str]] = lambda node: (),
+        options_of: Callable[[str], Iterable[str]] = return_empty_tuple,
         patched: int = 0,
         certificates: Certificates | None = None,
         secret: str | None = None,
@@ -570,7 +571,7 @@ class NamespacedCluster(Cluster):
         size: int = 3,
         *,
         options: Iterable[str] = (),
-        options_of: Callable[[str], Iterable[str]] = lambda node: (),
+        options_of: Callable[[str], Iterable[str]] = return_empty_tuple,
         patched: int = 0,
         certificates: Certificates | None = None,
         secret: str | None = None,

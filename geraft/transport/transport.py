@@ -52,6 +52,10 @@ If a stream ended without an answer, the outcome of its writes would be unknown 
 """
 
 
+def _addresses_from_log(peers: Mapping[str, str]) -> Mapping[str, str]:
+    return peers
+
+
 class Transport:
     """Carries messages between this node and its peers. Also carries client calls to the node, and from there to the
     leader.
@@ -91,7 +95,7 @@ class Transport:
         self._mode = mode_for(hub)
         self._dialer = Dialer.of(config, dial, tls)
         self._names = NameKeeper(logs_unknown=True)
-        self.find: Callable[[Mapping[str, str]], Mapping[str, str]] = lambda peers: peers
+        self.find: Callable[[Mapping[str, str]], Mapping[str, str]] = _addresses_from_log
         """Function that takes the peers' addresses from the log, by member id, and returns their current addresses.
         The two differ for peers that have moved."""
         self._links: dict[str, PeerLink] = {}

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from geraft.common.no_ops import return_false, return_zero
 from geraft.core.entries import EntryTime, StateHash
 from geraft.core.snapshots import Snapshot
 from geraft.replicated.encoding import EntryVerdict
@@ -122,8 +123,8 @@ class ClusterAccess(NamedTuple):
     is_leader: Callable[[], bool]
     propose: Callable[[EntryVerdict], None]
     ask_leader: Callable[[Callable[[int, int], None]], None]
-    has_other_voters: Callable[[], bool] = bool
-    last_check_index: Callable[[], int] = int
+    has_other_voters: Callable[[], bool] = return_false
+    last_check_index: Callable[[], int] = return_zero
 
 
 @dataclass(slots=True)

@@ -37,6 +37,10 @@ FOUNDING_ENTRIES_MAX = 100
 """Maximum number of log entries with which a cluster still counts as newly founded."""
 
 
+def _random_identity() -> str:
+    return uuid.uuid4().hex
+
+
 class FeatureLevels:
     """Feature levels of the members. For the node loop only, except that any thread may read `excluded`.
 
@@ -74,7 +78,7 @@ class FeatureLevels:
         """Members that get no entries, each with the reason and the remedy. Any thread."""
         self.became_leader = False
         """Whether this node has won an election and start_leadership() has not been called yet."""
-        self.draw_identity: Callable[[], str] = lambda: uuid.uuid4().hex
+        self.draw_identity: Callable[[], str] = _random_identity
         """Returns a random identity for the cluster. A simulation draws it from its seed."""
 
     # What the members support -----------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from typing import Any
 import gevent
 from gevent.hub import Waiter
 
+from geraft.common.no_ops import do_nothing
 from geraft.core.effects import Role
 from geraft.core.quiescence import IDLE_HEARTBEATS
 from geraft.runtime.loop.callers import WaitingCallers
@@ -55,7 +56,7 @@ class TickSchedule:
         self.expected_at = -math.inf
         """Time of an idle leader's next tick, as last estimated."""
         self._waiter: Any = None  # set while the ticker sleeps
-        self.restart_notice_timer: Callable[[float], None] = lambda seconds: None
+        self.restart_notice_timer: Callable[[float], None] = do_nothing
         """Function that schedules one CommitNoticeDue after the given seconds.
 
         It does nothing for groups of a RaftHost, because commit notices would double their messages.

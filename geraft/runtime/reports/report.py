@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping
 
 from geraft.common.logs import Logger
+from geraft.common.no_ops import return_empty_text, return_empty_tuple
 from geraft.common.versions import FEATURE_LEVEL, LOG_VERSION, WIRE_VERSION, __version__
 from geraft.core.effects import Role
 from geraft.core.entries import INDEX_MAX
@@ -59,9 +60,9 @@ class StatusReporter:
         self.run_id = uuid.uuid4().hex
         self.backup_id = ""
         self.backup_trial_error = ""
-        self.probe_readiness: Callable[[], str] = str
+        self.probe_readiness: Callable[[], str] = return_empty_text
         """Makes the current read of a readiness probe, and returns why it has failed, or "". May block."""
-        self.site_keys: Callable[[], tuple[str, ...]] = tuple
+        self.site_keys: Callable[[], tuple[str, ...]] = return_empty_tuple
         self._heard_at: dict[str, float] = {}
         self.refusals: dict[str, str] = {}
         """The reason for each refused connection, by peer id. Either side may have refused the connection."""

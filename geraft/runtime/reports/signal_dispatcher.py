@@ -21,6 +21,7 @@ from blinker import Signal
 from geraft import signals
 from geraft.calls.shared_signals import LIST_RECEIVERS, NODE_PROCESS_SIGNALS, SHARED_SIGNALS
 from geraft.common.logs import Logger
+from geraft.common.no_ops import do_nothing
 from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 from geraft.pb import geraft_pb2 as pb
@@ -149,7 +150,7 @@ class SignalDispatcher:
         self.buffer = SignalBuffer()
         self.opened_node: object = None
         """The OpenedNode that runs this node. Receivers that are connected for it get it as the sender."""
-        self.wake_node: Callable[[], object] = lambda: None
+        self.wake_node: Callable[[], object] = do_nothing
         """A function that makes a quiescent node tick. Any thread calls it."""
         self._sender = sender
         self._standing: dict[Signal, StandingSignal] = {}  # for the node loop only

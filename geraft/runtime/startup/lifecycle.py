@@ -51,6 +51,7 @@ from gevent.event import Event as GeventEvent
 from geraft import signals
 from geraft.calls.requests import TransferRequest
 from geraft.common.logs import Logger
+from geraft.common.no_ops import do_nothing
 from geraft.common.phases import Phase as Phase
 from geraft.common.time_limits import time_limits
 from geraft.core import leaving, read_leases
@@ -145,11 +146,11 @@ class Lifecycle:
         self.cause: BaseException | None = None
         self.generation = fork_generation()
         self.hub: NodeHub | None = None
-        self.release: Callable[[float], object] = lambda timeout_seconds: None
+        self.release: Callable[[float], object] = do_nothing
         self.network: NodeNetwork | None = None
         self.greenlets: list[gevent.Greenlet[[], None]] = []
-        self.stop_ticks: Callable[[], None] = lambda: None  # for timers, and a ticker that many nodes share
-        self.stop_watch: Callable[[], None] = lambda: None
+        self.stop_ticks: Callable[[], None] = do_nothing  # for timers, and a ticker that many nodes share
+        self.stop_watch: Callable[[], None] = do_nothing
         self.offline: GeventEvent | None = None
         """Event that is set once the node has stopped its transport."""
         self.stop_wanted = False

@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from geraft.client import Client
+from geraft.common.no_ops import do_nothing
 from geraft.errors import GeraftError
 from geraft.kv import decode_pairs, list_pairs
 from geraft.testing.certificates import DAY, Certificates
@@ -169,7 +170,7 @@ class Chaos:
     say: a function that is called with each progress message.
     """
 
-    def __init__(self, directory: Path, setting: ChaosSetting, say: Callable[[str], None] = lambda line: None) -> None:
+    def __init__(self, directory: Path, setting: ChaosSetting, say: Callable[[str], None] = do_nothing) -> None:
         self.directory = directory
         self.setting = setting
         self.plan: list[Fault] = make_plan(setting.seed, setting.seconds, self._kinds())

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from zlib import crc32
 
+from geraft.common.no_ops import do_nothing
 from geraft.core.effects import CompactLog, Persist, RecordSnapshot
 from geraft.core.entries import Ballot, EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
@@ -32,8 +33,8 @@ class SimulatedDisk(MemoryStorage):
         self.broken = False
         self.ballot = Ballot(0)
         self.last_index = 0
-        self.watch: Callable[[], None] = lambda: None
-        self.recorded: Callable[[Snapshot], None] = lambda snapshot: None
+        self.watch: Callable[[], None] = do_nothing
+        self.recorded: Callable[[Snapshot], None] = do_nothing
 
     def open(self) -> StoredState:
         state = super().open()

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from geraft.calls.requests import CallKind, RemoteCall, SessionWrite
+from geraft.common.no_ops import do_nothing
 from geraft.errors import AnswerForgotten, NothingHappened, OutcomeUnknown, SessionExpired
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.simulation.clients import KEYS
@@ -119,7 +120,7 @@ class NumberedClient:
         message: bytes,
         name: SessionWrite,
         on_outcome: Callable[[Any], None],
-        answered: Callable[[Any], None] = lambda outcome: None,
+        answered: Callable[[Any], None] = do_nothing,
     ) -> None:
         """Send a call once, to a random server.
 

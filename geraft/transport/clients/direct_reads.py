@@ -21,6 +21,7 @@ from struct import Struct
 
 from geraft import tracing
 from geraft.calls.requests import Consistency
+from geraft.common.no_ops import return_false
 from geraft.common.time_limits import time_limits
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
@@ -102,7 +103,7 @@ class DirectReads:
         self,
         path: str,
         message_bytes_max: int,
-        is_alive: Callable[[Consistency, float, float], bool] = lambda *_: False,
+        is_alive: Callable[[Consistency, float, float], bool] = return_false,
     ) -> None:
         self._is_alive = is_alive
         self._path = path

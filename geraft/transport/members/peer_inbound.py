@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar
 
 from geraft.common.logs import Logger
+from geraft.common.no_ops import do_nothing
 from geraft.common.versions import allowed_level
 from geraft.config import Config
 from geraft.core.admission import Contact
@@ -534,7 +535,7 @@ class FramedPeerService:
         members: InboundStreamRegistry,
         mode: GrpcMode,
         config: Config,
-        ended: Callable[[str], object] = str,
+        ended: Callable[[str], object] = do_nothing,
     ) -> None:
         self._ended = ended
         self._services = services

@@ -97,9 +97,6 @@ class IdentifiedConnection(Protocol):
 class Authorizer:
     """The authorizer of a server without TLS, which allows every call. Subclasses authenticate callers."""
 
-    proves = False
-    """Whether callers are authenticated."""
-
     budget: MemoryBudget | None = None
     """Memory budget for all callers of the server together; set by the server's handlers."""
 
@@ -163,8 +160,6 @@ class TlsAuthorizer(Authorizer):
     certificate, only the name of the relay socket. Each relay socket gets a random name, under which the caller's
     identity can be looked up while the connection is open.
     """
-
-    proves = True
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls

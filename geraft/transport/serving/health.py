@@ -15,6 +15,7 @@ from typing import Any
 from grpc_health.v1 import health_pb2 as pb
 from grpc_reflection.v1alpha import reflection_pb2
 
+from geraft.common.no_ops import return_false
 from geraft.threads.native import native_rlock
 from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
@@ -250,12 +251,15 @@ class NodeHealth:
         self._service = service
         self._running = False
         self._not_ready_reason = "no leader is known"
-        self.probe: Callable[[], str] = lambda: self._not_ready_reason
+        self.probe: Callable[[], str] = self._last_reason
         """Returns the present reason why writes can't succeed, in any thread; by default the one that was set last."""
-        self.is_removed: Callable[[], bool] = lambda: False
+        self.is_removed: Callable[[], bool] = return_false
         """Returns whether the node was removed from its cluster, in any thread."""
         health.probes[service] = lambda: self.probe() if self._running else NOT_RUNNING
         self._update()
+
+    def _last_reason(self) -> str:
+        return self._not_ready_reason
 
     def require_read(self, read: Callable[[], str]) -> None:
         """Let probes succeed only if this function, which may block, returns no failure."""

@@ -24,6 +24,7 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
+from geraft.common.no_ops import return_empty_text
 from geraft.config import Config
 from geraft.errors import NodeFull
 from geraft.security.identity import TlsIdentity
@@ -207,7 +208,7 @@ class ConcurrencyLimit:
         request_deserializer: Callable[[bytes], Any] | None = None,
         response_serializer: Callable[[Any], bytes] | None = None,
         take: Callable[[Any, grpc.ServicerContext], Any] | None = None,
-        owner_of: Callable[[grpc.ServicerContext], str] = lambda context: "",
+        owner_of: Callable[[grpc.ServicerContext], str] = return_empty_text,
     ) -> grpc.RpcMethodHandler[Any, Any]:
         """Return the gRPC handler of a unary call. `handler` runs in a slot of this limit once the request has
         arrived.
