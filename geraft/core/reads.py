@@ -8,6 +8,7 @@ are a quorum.
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import TYPE_CHECKING
 
 from geraft.core import read_leases, replication, state_checks
@@ -224,7 +225,7 @@ def lease_until(raft: RaftState, leader: Leadership) -> float:
     """
     if raft.app.diverged or leader.lease_broken or raft.id not in raft.configuration.voter_ids:
         return -math.inf
-    return agreed_value(lambda id: lease_granted_until(raft, leader, id), raft.configuration.quorum_groups)
+    return agreed_value(partial(lease_granted_until, raft, leader), raft.configuration.quorum_groups)
 
 
 def lease_granted_until(raft: RaftState, leader: Leadership, id: str) -> float:

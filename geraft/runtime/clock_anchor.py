@@ -18,7 +18,6 @@ from zlib import crc32
 
 from geraft.common.logs import Logger
 from geraft.common.platform import clock_identity, machine_identity
-from geraft.core.effects import Persist
 from geraft.core.entries import EntryTime, to_microseconds
 from geraft.core.raft import Raft
 from geraft.files import open_file
@@ -50,7 +49,7 @@ class ClockAnchorFile:
     """Reads the anchor of a node's last run, and writes those of the present run.
 
     path: the path of the file; "" if the store offers none.
-    put: a function that queues an effect or a function for the log writer.
+    put: a function that queues a function for the log writer.
     """
 
     def __init__(self, path: str, put: Callable[[object], None]) -> None:
@@ -89,8 +88,8 @@ class ClockAnchorFile:
             elapsed_us += min(to_microseconds(now_seconds), wall_us - last.wall_us)
         return last._replace(elapsed_us=max(elapsed_us, last.elapsed_us))
 
-    def persist(self, raft: Raft, effect: Persist) -> None:
-        """Queue the effect for the log writer, behind a new anchor if one is needed. Does not block."""
+    def renew_if_due(self, raft: Raft) -> None:
+        """Queue a new anchor for the log writer, if the next write of the log needs one. Does not block."""
         term, index = raft.term, raft.log.configuration_index
         if raft.leadership is not None and (term != self._last_term or index != self._last_configuration_index):
             self._last_term, self._last_configuration_index = term, index
@@ -98,7 +97,6 @@ class ClockAnchorFile:
                 elapsed_us = raft.leadership.clock.stamped_us
                 anchor = ClockAnchor(raft.store_id, term, index, self._clock, self._machine, elapsed_us, raft.now)
                 self._put(partial(self._write, anchor))
-        self._put(effect)
 
     def _write(self, anchor: ClockAnchor) -> None:
         content = json.dumps(anchor).encode()

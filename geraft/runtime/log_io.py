@@ -6,6 +6,7 @@ loop/ticker.py detects a write that hangs.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from geraft.common.logs import Logger
@@ -117,11 +118,11 @@ class LogWriter(WorkerThread):
             then += persist.then
             size_bytes += sum(batch.size_bytes for batch in persist.batches)
         if reset is not None:
-            self._store(lambda: self._storage.reset(reset))
+            self._store(partial(self._storage.reset, reset))
             self._changed(SnapshotRecorded(snapshot=reset))
         if ballot is not None or batches:
             self._writes_bytes = size_bytes
-            self._store(lambda: self._storage.write(ballot, batches))
+            self._store(partial(self._storage.write, ballot, batches))
             self._writes_bytes = 0
             if self.latency is not None:
                 self.latency.note(monotonic() - self._began)

@@ -175,7 +175,7 @@ def _send_probes(node: RaftNode) -> Iterator[_Probe]:
         }
         for name, worker in workers.items():
             yield _Probe(_Component(node, name), _probe_worker(worker), has_new_phase)
-        parts.applier.allow_rest(False)
+        parts.applier.pauses.allow_rest(False)
     if phase is Phase.RUNNING or (phase is Phase.FAILED and life._ran):
         yield _Probe(
             _Component(node, "signal dispatcher"),

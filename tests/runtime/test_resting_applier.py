@@ -67,7 +67,7 @@ def test_entry_waits_until_the_app_is_needed(nodes: dict[str, RaftNode], need: C
     def unapplied_index() -> int:
         index = leader.commit(put("a", b"1"), 30.0)
         wait_until("the follower has the commit", lambda: follower.status().commit_index >= index)
-        return index if its_applier._pauses._is_resting and its_applier.applied_index < index else 0
+        return index if its_applier.pauses._is_resting and its_applier.applied_index < index else 0
 
     index = wait_until("the applier rests", unapplied_index)
     need(leader, follower, index)

@@ -145,16 +145,17 @@ class Applier(WorkerThread):
         self.read_gate = ReadGate(app, None if is_included_app(app) else self._present_step)
         self.adapters = SimpleAdapters(app)
         self._progress = Progress()
-        self._pauses = Pauses(self.recent)
+        self.pauses = Pauses(self.recent)
         self.retrier = Retrier(
             first_seconds=retry_seconds,
             max_seconds=retry_max_seconds,
             pause=self._pause,
-            raise_if_stopping=self._pauses.raise_if_stopping,
+            raise_if_stopping=self.pauses.raise_if_stopping,
             show_error=self._show_error,
             links=links,
             label=label,
         )
+        self.call_with_retries = self.retrier.call
         self._app_disk = AppDisk(app, self.retrier, label) if isinstance(app, DiskRaftApp) else None
         costly = CostlyEntries(storage, links, self._pause_for_verdict)
         # The lambdas look up the queue at each call, because start() may replace it.
@@ -287,7 +288,7 @@ class Applier(WorkerThread):
     def start(
         self, threads: ThreadBackend = NATIVE_THREADS, queue: SimpleQueue[Any] | CooperativeQueue | None = None
     ) -> None:
-        self._pauses.start(threads)
+        self.pauses.start(threads)
         super().start(threads, queue)
 
     def open_app_disk(self) -> None:
@@ -322,7 +323,7 @@ class Applier(WorkerThread):
 
     def give_up_retries(self) -> None:
         """Stop retrying, as the node ends. The failed entry and all later ones stay in the log. Any thread."""
-        self._pauses.stop()
+        self.pauses.stop()
 
     def end_soon(self, last: Callable[[], object] | None = None) -> None:
         self.give_up_retries()
@@ -356,19 +357,12 @@ class Applier(WorkerThread):
 
     # Pauses -----------------------------------------------------------------------------------------------------------
 
-    def allow_rest(self, is_allowed: bool) -> None:
-        """Set whether the applier may pause for up to REST_SECONDS before it applies committed entries. Any thread.
-
-        Passing False also ends a running pause at once.
-        """
-        self._pauses.allow_rest(is_allowed)
-
     def before_wait(self) -> None:
-        self._pauses.rest()
+        self.pauses.rest()
 
     def _pause(self, seconds: float) -> None:
         """Sleep before a retry or while a verdict is pending. Raises Stopped. The simulator overrides this method."""
-        self._pauses.sleep(seconds)
+        self.pauses.sleep(seconds)
 
     def _pause_for_verdict(self, seconds: float) -> Snapshot | None:
         """Sleep while the verdict about a costly command is pending. Return a snapshot if one was fetched meanwhile.
@@ -420,10 +414,6 @@ class Applier(WorkerThread):
     def run_soon(self, run: Callable[[], None]) -> None:
         """Run the function on the applier's thread, between two work items. Any thread."""
         self.queue.put(run)
-
-    def call_with_retries(self, called: str, call: Callable[[], None], index: int) -> None:
-        """Call the function until it succeeds, as Retrier.call does. On the applier's thread."""
-        self.retrier.call(called, call, index)
 
     def work(self, item: Any) -> bool:
         if self._is_dropping:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 
 from geraft.app import RaftApp, overrides_time_passed
 from geraft.common.logs import Logger
@@ -40,7 +41,7 @@ class AppDeadlines:
         """
         log_time = time.log_time
         with contextlib.suppress(Refused):  # a refusal changes nothing, on any node
-            self._retrier.call("time_passed", lambda: self._app.time_passed(log_time, index), index)
+            self._retrier.call("time_passed", partial(self._app.time_passed, log_time, index), index)
 
     def report(self, time: EntryTime) -> None:
         """Report when the app wants time_passed() to be called next, even if that has not changed."""

@@ -173,7 +173,7 @@ class NodeLoop:
                 or calls.levels.awaits_birth
                 or extension_awaits_app
             )
-            self._applier.allow_rest(
+            self._applier.pauses.allow_rest(
                 raft.role is Role.FOLLOWER
                 and not is_urgent
                 and raft.now >= raft.read_lease.until_seconds

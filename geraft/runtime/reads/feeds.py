@@ -234,7 +234,7 @@ class NodeFeeds:
             news = applier.recent.waiter()  # created before the read, so that no entry in between is missed
             try:
                 page = self._look(partial(self._applied_log.read, after, ask.bytes_max, acts=ask.acts))
-                applier.allow_rest(False)  # a read prevents the applier's next pause, but ends no running one
+                applier.pauses.allow_rest(False)  # a read prevents the next pause, but ends no running one
                 if page.items:
                     return page
                 if page.compacted is not None:

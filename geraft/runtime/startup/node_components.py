@@ -194,6 +194,11 @@ class NodeComponents:
         self.absence_allowance.measure()
         self.fetch_room.measure()
 
+    def _persist(self, effect: Persist) -> None:
+        """Pass new entries or a new ballot to the log writer's thread."""
+        self._anchor.renew_if_due(self.raft)
+        self.log_writer.queue.put(effect)
+
     def _compact_log(self, effect: CompactLog) -> None:
         """Have the store cut the log, unless a restart may lose the snapshots (docs/hazards.md, rule 44)."""
         if self.snapshot_manager.catalogue.wrapped.keeps_log:
@@ -376,7 +381,7 @@ class NodeComponents:
         PeerHandler(driver, callers, transport, calls, readiness, self.raft_signals, extension, label)
         driver.add_handlers(
             {
-                Persist: partial(self._anchor.persist, self.raft),
+                Persist: self._persist,
                 RecordSnapshot: log_writer.queue.put,
                 CompactLog: self._compact_log,
                 LoadEntries: self.log_reader.queue.put,

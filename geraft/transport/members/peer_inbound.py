@@ -309,11 +309,7 @@ class InboundStream:
         self._limit = UnreadReplyLimit(outbox, mode, cancel, REPLIES_WAITING_MAX)
 
     def put(self, kind: int, encoded: bytes) -> None:
-        self._limit.put(self._item(kind, encoded), len(encoded), self.sender)
-
-    def _item(self, kind: int, encoded: bytes) -> Any:
-        """Return the item that represents this reply in the outbox."""
-        return encoded
+        self._limit.put(encoded, len(encoded), self.sender)
 
     def close(self) -> None:
         self.outbox.close()
@@ -519,8 +515,8 @@ UNKNOWN_PEER_MESSAGES_MAX = 4
 class FramedInboundStream(InboundStream):
     """An InboundStream in frames, for messages of several kinds."""
 
-    def _item(self, kind: int, encoded: bytes) -> Any:
-        return kind, encoded
+    def put(self, kind: int, encoded: bytes) -> None:
+        self._limit.put((kind, encoded), len(encoded), self.sender)
 
 
 class FramedPeerService:
