@@ -1,4 +1,5 @@
-"""The calls of `later` that have no answer yet. A stop waits for them, as their callers do not."""
+"""Makes a stopping node or an exiting process wait for the commands that later() has queued and that have no answer
+yet. The callers of later() do not wait for these commands themselves."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The current read by which a probe finds out whether a process is ready. It adds no entry to the log."""
+"""The linearizable read with which a readiness probe checks that a process can serve up-to-date data. The read adds no
+entry to the log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Records which commands of a web request may have changed data, so that no answer invites a second write.
+"""Records whether the commands of a web request may have changed data. If such a request fails, its HTTP response must
+not ask the client to retry, as that could repeat the write.
 
 A command passes several layers, such as an object's proxy and then the node. The outermost layer records it, because
 that layer can decode the result. So every write counts, unless a layer above the node states otherwise.
@@ -25,7 +26,7 @@ _hidden_from: ContextVar[WebRequest | None] = ContextVar("geraft_commands_hidden
 
 
 class Counts(Enum):
-    """When an applied command counts as a change of its web request."""
+    """The rule for when an applied command counts as a change of its web request."""
 
     ALWAYS = auto()
     IF_RESULT_IS_TRUE = auto()

@@ -1,4 +1,5 @@
-"""Writes that wait in a web request, and the hooks that send them before any other write of that request.
+"""Hooks for the cache writes that a web request defers, in order to send them as one batch. The hooks flush these
+writes before any other write of that request.
 
 Only the fills of caches wait (geraft.frameworks.fills).
 """

@@ -1,4 +1,5 @@
-"""The scope of a web request: whether it has committed, and for which databases it has asked for the newest version.
+"""Marks the beginning and the end of a web request, and holds its state in a context variable: whether it may have
+committed a write, and for which databases it has asked for the newest version.
 
 With the consistency "request", only the first read of a request asks. The request then sees all commits that were
 answered before it began, and those of its own process.

@@ -1,4 +1,5 @@
-"""Advisory state checks: the leader reports servers whose states differ, but no server is quarantined.
+"""Advisory state checks: the leader compares hashes of the app's state on all servers, and only reports a difference. A
+server whose state differs goes on serving, and is not quarantined.
 
 These checks are for apps that define no state hash of their own. Such an app can only hash its whole state, and writes
 wait meanwhile. So the interval between checks depends on the clock and on the cost of a hash, not on the number of

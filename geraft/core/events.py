@@ -38,7 +38,7 @@ class Found:
 
 @frozen_dataclass
 class Born:
-    """The leader is to add the cluster's birth to the configuration.
+    """Request to the leader to record the cluster's identity and generation (its birth) in the configuration.
 
     index: the entry that determines the birth, and must be committed first; 0 if it is committed.
     """

@@ -1,4 +1,5 @@
-"""Log time: the two times with which a leader stamps each batch, checked against the clocks of the other members.
+"""Log time: the cluster's replicated clock. The leader stamps each batch of entries with the elapsed time and with the
+calendar time, and checks both against the clocks of the other members.
 
 The first, elapsed time, counts how long the cluster has had a leader. It does not depend on wall clocks, because these
 can be reset. It follows the leader's monotonic clock, but runs no faster than the clocks of a majority, and never

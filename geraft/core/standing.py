@@ -1,4 +1,6 @@
-"""Whether a server with a log may run, judged from the answers of the other servers (docs/hazards.md, rule 21).
+"""Decides whether a server may continue with its existing log store, by comparing it with what the other servers
+report. It must not if the store is outdated, is a copy of a running server's store, or conflicts with another cluster
+(docs/hazards.md, rule 21).
 
 The server asks its members and the servers in its list. `objection_to` is pure, and runtime/startup/standing_watch.py
 carries out its result. An answer may be outdated when it arrives. So a store counts as outdated only because of
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
-    """The answer of a server to the question which cluster it belongs to.
+    """A server's report of its cluster, leader and configuration, sent in answer to another server's query.
 
     leader_id: the id of its leader; "" if it has no leader.
     listed: the members in its settings.
@@ -64,7 +66,8 @@ class Standing:
 
 @dataclass(frozen=True, slots=True)
 class Outdated:
-    """The cluster has a leader, and never counts this store again. An empty store may take its name."""
+    """Result for an outdated store: the cluster has a leader, and never counts this store again. An empty store may
+    take its name."""
 
     reason: str
 
@@ -86,7 +89,8 @@ class OtherHistory(Conflict):
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """The server waits, and reports the reason. If it is the only voter, it must not lead."""
+    """Result for a suspected conflict or outdated store that the answers do not settle. The server waits, and reports
+    the reason. If it is the only voter, it must not lead."""
 
     reason: str
 

@@ -1,4 +1,5 @@
-"""Runs the trials of the continuous backup (backups/trial.py) beside a node, and puts their result into its status.
+"""Tests whether this machine could take over the continuous backup, by reading a saved segment (a trial, see
+backups/trial.py). The result goes into the status of the machine's node.
 
 Each trial runs in a new process, which is started like that of the backup. So it also shows that this process can
 start, and the libraries of buckets stay out of the site. The process ends when its socket to the node does.

@@ -1,4 +1,5 @@
-"""What a process publishes about the settings with which it has opened a directory. It publishes only fingerprints."""
+"""Fingerprints (short hashes) of the settings, backup location and site keys with which a process calls geraft.open.
+Processes and machines compare them to detect differing settings, and never publish the values themselves."""
 
 from __future__ import annotations
 

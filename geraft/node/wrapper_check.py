@@ -1,4 +1,5 @@
-"""Warns about a wrapper that hides an editable app from its node, which then checks no replay."""
+"""Warns if a user's wrapper hides a replicated object from its node. The node then does not check the replay of the log
+at its start, so an edit of the object's class could change stored data unnoticed."""
 
 from __future__ import annotations
 

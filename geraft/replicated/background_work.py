@@ -1,4 +1,5 @@
-"""Keeps side work from delaying writes: by pauses on a background thread, or by a time budget on the applier's."""
+"""Keeps long or optional work, such as encoding a snapshot or hashing the state, from delaying writes. A background
+thread pauses regularly to release the GIL, and work on the applier's thread gets a time budget."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Costly commands: the leader applies them first, and then decides in the log whether the other nodes apply them.
+"""The protocol that keeps one command from exhausting the time or memory of all nodes. The leader applies such a costly
+command first, and then records in the log whether the other nodes apply it.
 
 A command may need more time or memory than any node has, which shows only while it is applied. If each node tried to
 apply it, all nodes would stop at its entry, and do so again after each restart. So an app gives up once a command

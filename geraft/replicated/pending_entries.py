@@ -1,4 +1,5 @@
-"""PendingEntries: the entries that a lease read may pass if they can't change its answer (docs/hazards.md, rule 33)."""
+"""PendingEntries: the newest log entries, which may be committed but not yet applied. A lease read need not wait for
+them if the app finds that they can't change its answer (docs/hazards.md, rule 33)."""
 
 from __future__ import annotations
 

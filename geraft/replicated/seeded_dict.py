@@ -1,4 +1,4 @@
-"""SeededDict: a dict for keys that clients choose, such as numbers.
+"""SeededDict: a dict that resists hash flooding, for keys that clients choose, such as numbers.
 
 Python randomises the hashes of text, but not those of numbers. A client can therefore choose numbers as keys of a dict
 so that each look-up has to probe most other keys, which takes milliseconds in a dict of a million. A SeededDict hashes

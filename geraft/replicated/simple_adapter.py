@@ -1,4 +1,5 @@
-"""SimpleAdapter: what a node needs from the result of to_raft_app() to make snapshots, also within a user's wrapper.
+"""SimpleAdapter: the interface through which a node makes snapshots of a SimpleRaftApp. The adapter that to_raft_app()
+returns implements it, and may itself be wrapped in a RaftApp of the user.
 
 A wrapper may hold its adapters anywhere. So the node does not search for them: an adapter announces itself when the
 node's applier calls it, at the latest for its first command.

@@ -1,4 +1,5 @@
-"""Handling of log entries whose command the app does not know."""
+"""Logs a command that the app does not know. If the app knows none of the log's commands, the log may be that of
+another app, so snapshots are blocked to keep compaction from deleting its data."""
 
 from __future__ import annotations
 

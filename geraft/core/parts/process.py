@@ -1,4 +1,5 @@
-"""ProcessState: what the runtime has reported about the process in which the server runs."""
+"""ProcessState: the health of the server's process, as the runtime reports it to the core: repeated stalls, free disk
+space, an unreachable leader, the need for an exclusive lease, and whether the process is stopping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The standing of our own store in the cluster, and the other servers with their stores (docs/hazards.md, rule 21).
+"""Which log store belongs to which member: whether the cluster accepts our store as that of a member, and the
+addresses, connections and store ids of the other servers (docs/hazards.md, rule 21).
 
 Other threads read these fields without a lock.
 """
@@ -16,7 +17,7 @@ connects again within a second."""
 
 
 class StoreStanding:
-    """Whether the cluster counts our store as the member with our id.
+    """The membership status of our log store: whether the cluster counts it as the member with our id.
 
     is_newcomer: whether the store is no founder's, and was added to the cluster with its store id.
     """

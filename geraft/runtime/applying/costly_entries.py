@@ -1,4 +1,5 @@
-"""CostlyEntries: finds verdicts about costly commands in the log, and proposes them on the leader.
+"""CostlyEntries: applies a command that may exhaust a node's time or memory only if the leader accepts it. The leader
+proposes its decision as a log entry (the verdict), and every node looks for that entry in the log.
 
 replicated/costly_commands.py describes the protocol.
 """

@@ -1,4 +1,4 @@
-"""Internal. Serves reads, waits for topics, and serves feeds.
+"""Internal. Serves reads, calls that wait for a notification on a topic, and feeds (streams of the applied commands).
 
 read_workers      threads that run process_read
 inline_reads      reads in the calling thread

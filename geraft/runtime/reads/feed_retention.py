@@ -1,4 +1,5 @@
-"""FeedLogRetention: how much of the log a node keeps for the consumers of feeds."""
+"""FeedLogRetention: holds back log compaction, up to a size limit, for the entries that the consumers of feeds (streams
+of the applied commands) have not handled yet."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Feeds on the serving node: entries for consumers, and the positions that they have saved.
+"""The server side of feeds, which stream the applied commands to consumers in log order. It reads the entries for each
+consumer, and saves the position that the consumer has reached.
 
 A consumer asks a node for pages of the entries after an index. While there are consumers, the node keeps the newest
 entries in memory, and reads only older entries from the store. The positions of consumers are replicated, so every node

@@ -1,4 +1,5 @@
-"""LeaseServer: passes the node's lease memory to the other processes of the machine (see storage/lease_file.py)."""
+"""LeaseServer: gives the other processes of the machine access to the shared memory in which the node publishes its
+read lease. It sends them the file descriptor over a Unix socket (see storage/lease_file.py)."""
 
 from __future__ import annotations
 

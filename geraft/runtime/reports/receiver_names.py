@@ -1,4 +1,5 @@
-"""The names of the receivers of a signal, by which processes compare their receivers."""
+"""Lists the functions that are connected to a signal, by their qualified names. A process compares its list with that
+of the node process, to warn about receivers that are never called (node/receiver_check.py)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""RecentCommits: the entries that a member must hold by now in order to keep up with its leader."""
+"""RecentCommits: a short history of the commit index. The status uses it to report a member as behind if that member
+lacks an entry that was committed more than `member_lag_seconds` ago."""
 
 from __future__ import annotations
 

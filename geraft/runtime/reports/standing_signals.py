@@ -16,7 +16,10 @@ STANDING_SIGNALS = STATE_SIGNALS | {signals.leader_confirmed}
 
 
 class StandingSignal:
-    """The arguments of one sent signal, and the receivers that have got it. For one thread at a time."""
+    """A retained signal: the arguments of one sent signal, and the receivers that have got it.
+
+    For one thread at a time.
+    """
 
     def __init__(self, signal: Signal, fields: dict[str, Any]) -> None:
         self.fields = fields

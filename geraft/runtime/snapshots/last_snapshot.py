@@ -1,4 +1,4 @@
-"""The snapshot that a node makes when it stops, if the app's code may be edited before the next start.
+"""Makes a last snapshot when a node stops, if a deploy may change the app's code before the next start.
 
 With this snapshot, the edited code need not apply old entries. The snapshot is made after the node loop has ended and
 the app has applied its last entry, so it is recorded without a step of the core.

@@ -1,4 +1,5 @@
-"""SnapshotManager: makes snapshots by copy or fold, reports them to the core, and deletes outdated snapshots."""
+"""SnapshotManager: makes snapshots, reports them to the core, and deletes outdated ones. A snapshot is either a copy of
+the app's present state, or an older snapshot with the later commands applied to it (a fold)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""WrappedSnapshots: checks that a restart would keep a new snapshot of a wrapper around to_raft_app().
+"""WrappedSnapshots: checks that a new snapshot would survive a restart, before it may replace the log. The check is for
+a user's RaftApp that wraps one or more SimpleRaftApps, each converted with to_raft_app().
 
 An app within a user's wrapper has its snapshots only in memory if keep_beside() has not reached it. Several apps
 overwrite each other's snapshots if they share a place. In both cases the node keeps its log, unless the wrapper stores

@@ -1,4 +1,5 @@
-"""LogCheck: finds out whether a starting node's log is new, old or foreign (docs/hazards.md, rule 40).
+"""LogCheck: detects at the start that a node's log does not match its snapshots and its app's files, because the log is
+newly created, is an older copy, or comes from elsewhere (docs/hazards.md, rule 40).
 
 A starting node deletes the snapshots and the files of its app that its log does not account for. That is right only if
 the log is the one with which the node ran last. If the files contradict the log, the node refuses to start, unless it

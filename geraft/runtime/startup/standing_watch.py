@@ -1,4 +1,5 @@
-"""StandingWatch: asks the other servers whether a node with data may run. core/standing.py judges their answers."""
+"""StandingWatch: queries the other servers, and stops a node whose log store is outdated, is a copy of a running node's
+store, or conflicts with another cluster. core/standing.py evaluates the answers."""
 
 from __future__ import annotations
 
@@ -27,7 +28,8 @@ ORIGINAL_SECONDS = 15.0
 
 
 class StandingWatch:
-    """Asks the members and the listed servers, at the start and while the node has reason to doubt its standing.
+    """Validates the node's log store by querying the members and the listed servers: at the start, and while no leader
+    has confirmed the store or a second cluster may exist.
 
     run_id: the id by which this node recognises its own answer.
     The argument `advertise` of the methods is the node's address if it has a new one, else "".

@@ -1,4 +1,5 @@
-"""VoteDeferral: keeps a new member a learner while its vote would make the cluster easier to stop.
+"""VoteDeferral: delays the promotion of a new member from learner to voter, as long as the additional voter would lower
+the cluster's availability.
 
 Two voters both have to run, so a cluster whose list names three or more goes from one voter to three in one change. And
 a node that runs only for a command, such as `migrate`, would leave a silent voter behind (docs/hazards.md, rule 42).
