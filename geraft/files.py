@@ -1,4 +1,5 @@
-"""File functions for stores, snapshots and backups.
+"""File operations for log stores, snapshots and backups: atomic creation, syncing to disk, checks of free space, and
+ownership of new files.
 
 The files are private to their owner and durable, and never get the descriptors 0 to 2 of the standard streams.
 

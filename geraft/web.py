@@ -1,4 +1,5 @@
-"""Helpers for web applications of any framework.
+"""Helpers for web applications of any framework: HTTP responses for geraft's errors, readiness checks, read-your-writes
+consistency, and sharing one cluster among several sites.
 
 answer_to                HTTP status, headers and message for an error
 readiness, status_of     health check for load balancers, and the status as JSON

@@ -1,5 +1,8 @@
-"""A binding decides whether a server belongs to a client's cluster. It uses the server's answer to a request for the
-leader.
+"""Checks that a server belongs to the client's cluster, so that the client does not use another cluster that runs at a
+known address.
+
+The check is done by a `Binding`, which identifies the client's cluster. It uses the server's answer to a request for
+the leader.
 
 An address does not identify a cluster, because addresses are reused. A cluster id does not either, because it may be
 just a hash of the member list. So bindings compare births (core/membership.py). An *incarnation* of a cluster begins

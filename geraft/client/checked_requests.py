@@ -1,7 +1,8 @@
-"""CheckedRequests: unary requests that only a server of the client's cluster accepts.
+"""CheckedRequests: sends a client's unary requests, such as status requests, and ensures that they are not answered by
+a server of another cluster.
 
-The server is checked first. The request then carries the store name of the checked server, so that any other server
-rejects it.
+The client first checks that the server belongs to its cluster (binding.py). The request then carries the store name of
+the checked server, so that any other server rejects it.
 """
 
 from __future__ import annotations

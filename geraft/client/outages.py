@@ -1,4 +1,5 @@
-"""Web requests do not wait for a leader once their node has had none for as long as the call would wait.
+"""Makes web requests fail fast during a long outage. A call in a web request raises NoLeader, instead of waiting for a
+leader, once the node has been without one for as long as the call's timeout.
 
 Without a majority each request would hold a worker for its whole time limit, and leave none for pages without data.
 """

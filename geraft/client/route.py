@@ -1,4 +1,5 @@
-"""Route carries calls from a caller to its cluster. RouteSlot holds the route that one process currently uses.
+"""Route: the interface through which a call reaches the cluster, whether the node runs in this process or in another
+one. RouteSlot holds the route that one process currently uses.
 
 RaftNode, OpenedNode and Client inherit their calls from ClusterMethods, which checks the arguments and passes them to
 the route of the process. There are four routes:

@@ -1,4 +1,5 @@
-"""Decides whether a read waits behind the stalled applying of a member, and should be repeated on another one.
+"""Failover for reads: decides whether a slow read is blocked because its member has stalled in applying log entries,
+and should therefore be repeated on another member.
 
 A slow query can stall the applying too, because it may hold a lock that process_write needs. Such a query must run
 once. So a read leaves its member only if the stall began before the query.

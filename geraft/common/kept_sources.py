@@ -1,4 +1,5 @@
-"""Keeps a running process and its forked children on their release while another release is installed.
+"""Keeps a running process and its forked children from mixing the modules of two releases when geraft is upgraded on
+disk.
 
 geraft imports many modules at their first use, which may come during or after an upgrade. Importing them all in
 advance would be slow, and would need optional packages. So a process only reads their sources, and imports a module

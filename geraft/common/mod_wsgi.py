@@ -1,4 +1,5 @@
-"""The subinterpreters of mod_wsgi, which are its default.
+"""Detects that Apache's mod_wsgi runs the site in a subinterpreter, as it does by default. Prints a warning, and
+rejects the features that would hang there.
 
 C extensions that call back into Python assume the main interpreter, so gRPC and APSW deadlock in another one. A site
 that needs neither, such as one with only caches and sessions, serves its pages there.

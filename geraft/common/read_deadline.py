@@ -1,4 +1,6 @@
-"""The time by which the query of another process must start."""
+"""A context variable with the deadline of the read that a node is serving. It limits how long the read waits for a lock
+before its query starts, so that a caller in another process can try another member.
+"""
 
 from __future__ import annotations
 

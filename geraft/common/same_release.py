@@ -1,4 +1,5 @@
-"""Raises NodeStopped when a process of a release before 0.6.0 imports it.
+"""A guard against a node that consists of the modules of two releases. Importing this module raises NodeStopped in a
+process that was started with a release before 0.6.0.
 
 Those releases lack kept_sources.py. If such a process first opens its node after an upgrade, as a new worker of
 `gunicorn --preload` does, it would build the node from the modules of two releases. So the modules with which a node

@@ -1,4 +1,6 @@
-"""Describes this process to other processes and machines."""
+"""Describes this process in messages for other processes and machines, and guesses from its command line and modules
+whether it is a long-running service or a short-lived shell, command or script.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The short time limits after which geraft takes a delay for a failure.
+"""geraft's internal timeouts, in one place: how long it waits, for example for a connection or an answer, before it
+treats the delay as a failure.
 
 On a healthy, idle machine none of them ever expires. On a crowded one any of them may, so tests make them all patient
 (geraft/testing/patience.py). An interval, or a wait that also runs out in normal operation, is a constant of its own

@@ -1,4 +1,8 @@
-"""The record of the app that runs on a log (log.db.app). A store without a path has no such file."""
+"""The file beside a log (log.db.app) that records the name of the log's app (its state machine), so that a start with
+another app can be detected.
+
+A store without a path has no such file.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Random tags that tell apart the copies of a SqliteStorage. Copies that run separately use the same write numbers.
+"""Random tags that tell apart the copies of a SqliteStorage, so that the write-ahead log (WAL) of one copy is not
+applied to the file of another.
+
+The sequence numbers of writes (write_numbers.py) are not enough, because copies that run separately use the same
+numbers.
 
 Each write that changes the row of the table `checkpoint` stores a new tag in the id of that row, together with the tag
 that it replaces. So a WAL that has changed the row names the tag of its own file, and not that of another copy.

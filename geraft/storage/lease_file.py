@@ -1,8 +1,9 @@
-"""The lease memory, in which a node shows its read lease to other processes, and the lease file that names it.
+"""Publishes a node's read lease in shared memory, so that other processes of the machine can check the lease without a
+request to the node. A file beside the log identifies the memory that is currently valid.
 
-The record changes all the time, so it is in anonymous shared memory. A store into a mapped file would raise SIGBUS on a
-full disk that copies on write, and would block while the volume is frozen. A reader receives a descriptor of the memory
-from the socket log.db.lease.sock, which also works across containers.
+The record of the lease changes all the time, so it is in anonymous shared memory, the lease memory. A store into a
+mapped file would raise SIGBUS on a full disk that copies on write, and would block while the volume is frozen. A reader
+receives a descriptor of the memory from the socket log.db.lease.sock, which also works across containers.
 
 The lease file (log.db.lease) holds only a HEADER with the token of the memory. A node writes it once, and never syncs
 it. A new process of any release first clears these bytes. So a record counts only while its header is in the file, and

@@ -1,4 +1,6 @@
-"""The paths in a node's data directory that only the node may write."""
+"""The names of a node's own files in its data directory. They are used to find these files, and to keep the output file
+of a command from replacing one of them.
+"""
 
 from __future__ import annotations
 

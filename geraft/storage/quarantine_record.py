@@ -14,7 +14,9 @@ log = Logger(__name__)
 
 
 class QuarantineRecord:
-    """The methods block. An error of the file is only logged, because a full disk must not prevent a quarantine.
+    """The file that keeps a node's quarantine through a restart.
+
+    The methods block. An error of the file is only logged, because a full disk must not prevent a quarantine.
 
     store_path: the path of the log; "" for a record without a file.
     identity: that of the store. The file of another store is ignored, and so is the file from before a recovery.

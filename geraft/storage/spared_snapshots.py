@@ -1,7 +1,9 @@
-"""The list of snapshots that a node has found but not made, and can't set aside (log.db.spared).
+"""The file beside a log (log.db.spared) that lists snapshots which the node must never delete, because they may belong
+to another log.
 
-Such snapshots are in a bucket, or have the app's own format. The node never deletes them. The file has one index on
-each line. A store without a path has no such file. Both functions block, and raise StorageFailed.
+The node has found these snapshots but not made them. It can't set them aside (set_aside.py), because they are in a
+bucket or have the app's own format. The file has one index on each line. A store without a path has no such file. Both
+functions block, and raise StorageFailed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""GreenletTurns: keeps a loop of calls that need not wait from blocking the other greenlets of its thread."""
+"""GreenletTurns: keeps a greenlet that reads in a loop from starving the other greenlets of its thread.
+
+A read on the only voter of a cluster can be answered without waiting, so it would never yield. One call in
+CALLS_PER_TURN therefore takes the slower path, on which it waits for the node.
+"""
 
 from __future__ import annotations
 

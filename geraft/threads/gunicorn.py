@@ -1,4 +1,6 @@
-"""A workaround for gunicorn's master process, which would block the user hub."""
+"""A workaround for `gunicorn --preload` with gevent: keeps the master process from blocking its event loop (the user
+hub) while it waits for signals. A node in the master needs that loop to apply entries.
+"""
 
 from __future__ import annotations
 

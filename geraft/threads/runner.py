@@ -1,4 +1,6 @@
-"""Runner: shows whether a caller would wait for work that it has interrupted itself."""
+"""Runner: records which greenlet does a piece of shared work, so that a caller can detect that waiting for the work
+would deadlock. An example is a signal handler that has interrupted that very greenlet.
+"""
 
 from gevent import getcurrent
 
@@ -6,7 +8,7 @@ from geraft.threads.native import existing_hub, native_ident
 
 
 class Runner:
-    """The greenlet that creates this object, in order to do work for which other callers may wait."""
+    """The owner of a piece of work for which other callers may wait: the greenlet that has created this object."""
 
     __slots__ = ("_greenlet_id", "_thread")
 

@@ -1,4 +1,5 @@
-"""Interrupts: exceptions that a signal handler of the user's program has raised, such as Ctrl-C or a task's time limit.
+"""Recognises exceptions that a signal handler of the user's program has raised, such as Ctrl-C or a task's time limit,
+so that geraft passes them on and does not treat them as its own errors. They are called interrupts.
 
 An interrupt is raised in whatever code the main thread is running, at any function call. In a monkey-patched process
 that may be the app, or a greenlet of the node. It is never the failure of the code that it interrupted. An exit is an

@@ -1,4 +1,5 @@
-"""The only owner of the interpreter's switch interval.
+"""Shortens the interpreter's thread switch interval (sys.setswitchinterval) while the process runs a node or a SQL
+statement, to reduce their latency. No other module of geraft changes the interval.
 
 Beside a thread that computes, another thread waits one switch interval whenever it needs the interpreter lock again. A
 write needs the lock in several threads of a node, and a query needs it for each call that SQLite makes to its file.

@@ -1,4 +1,6 @@
-"""BlockingFrames: frames on a socket that the calling thread reads and writes directly, without a hub of geraft."""
+"""BlockingFrames: a blocking connection for geraft's own protocol (frames.py). The calling thread reads and writes the
+socket itself, so no message has to pass through one of geraft's event loops (hubs).
+"""
 
 from __future__ import annotations
 

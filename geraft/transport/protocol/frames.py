@@ -1,4 +1,7 @@
-"""Messages in frames on a socket: any thread writes, one greenlet of the hub reads.
+"""geraft's own wire protocol, which nodes and Python clients use in place of gRPC for most messages: length-prefixed
+messages, called frames, on a socket.
+
+Any thread may write to a connection. One greenlet of the event loop (the hub) reads from it.
 
 Both ends first send PREFACE, which differs from the first bytes of all other protocols. Frames follow. Each frame
 consists of a HEAD and the message. The HEAD holds the size of the message and its pb.ItemKind. The thread that has a

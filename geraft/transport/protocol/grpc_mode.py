@@ -1,4 +1,5 @@
-"""The two ways to run gRPC, behind one interface.
+"""GrpcMode: one interface for running gRPC either on native threads or on gevent, so that the rest of the transport
+works with and without monkey-patching.
 
 In an unpatched process gRPC uses native threads: readers are native threads, and outboxes are C queues. In a
 monkey-patched process it runs in its gevent mode on one hub: readers are greenlets of that hub, outboxes wake them

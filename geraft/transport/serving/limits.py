@@ -1,4 +1,5 @@
-"""Protection of a server from overload, in three parts.
+"""Protection of a server from overload: limits on concurrent RPCs, a memory budget for requests and answers, and fair
+scheduling among clients.
 
 ConcurrencyLimit bounds how many RPCs of one kind are open at a time. Each kind has its own limit, so clients can
 displace neither members nor health checks. An RPC is idle while the server waits for the caller to send its request or
