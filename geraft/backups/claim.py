@@ -1,7 +1,9 @@
-"""Claim: decides from the files at a URL which full backup belongs to a history, and whether it may save there.
+"""Claim: checks that a cluster may save its backup to a URL, and finds its own full backups among the files there.
+This keeps different clusters, or a cluster and its restored copy, from mixing their backups.
 
-A URL belongs to the last history that has segments there. A restore reads only that owner's files, or for an earlier
-moment those of the owner at that time. Full backups of other histories count for nothing, whatever their names say.
+A *history* is one generation of one cluster: each restore or recovery begins a new one (location.py). A URL belongs to
+the last history that has segments there. A restore reads only that owner's files, or for an earlier moment those of the
+owner at that time. Full backups of other histories count for nothing, whatever their names say.
 """
 
 from __future__ import annotations
@@ -24,7 +26,12 @@ QUIET = timedelta(seconds=60)
 
 
 class Claim:
-    """The view of one history on a URL. All methods raise StorageFailed and ConfigError."""
+    """Ownership checks for a backup URL: whether a cluster may save there, and which full backups are its own.
+
+    history: the identity and the generation of that cluster.
+
+    All methods raise StorageFailed and ConfigError.
+    """
 
     def __init__(self, place: BackupDirectory, history: str, key_file: str) -> None:
         self._place, self.history, self._key_file = place, history, key_file

@@ -17,7 +17,7 @@ from geraft.replicated.encoding import level_in_session_table, time_in_session_t
 
 
 class Stamp(NamedTuple):
-    """The term, the index and the log time of an entry."""
+    """The identity of a log entry: its term, its index and its log time."""
 
     entry: EntryId
     time: EntryTime

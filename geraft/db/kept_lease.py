@@ -1,4 +1,5 @@
-"""KeptLease: lets a process that commits in a loop begin each transaction without a round trip to the leader.
+"""KeptLease: requests the next write lease in advance for a process that commits in a loop, so that each transaction
+begins without a round trip to the leader.
 
 As a transaction of such a loop begins, the process asks for a spare lease, and does not wait for the answer. The spare
 has a place in the queue until another writer asks, so it is granted with the commit if no writer waits. The next

@@ -1,4 +1,6 @@
-"""LeasedVersion: finds out without a message whether a process already has the newest version of a database."""
+"""LeasedVersion: lets a query skip the request for the newest version of a database. The read lease of the local node
+shows whether the process already has that version.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +27,17 @@ class LeasedVersion:
         self._ask = ask
         self._see = see
         self._known = 0, -1
-        """A run of the lease, and an entry in its log. The process has learnt of each commit up to that entry."""
+        """A lease's `run` (see below) and a log index. The process has seen each commit up to that index.
+
+        The index is valid only for leases with the same `run`, because other leases may refer to another log.
+        """
 
     @property
     def run(self) -> int:
-        """The run of the last lease that this process has used."""
+        """The random id in the last read lease that this process has used (LeaseRecord.run).
+
+        The node draws a new id whenever it has dropped its lease, as in each new term.
+        """
         return self._known[0]
 
     def note_commit(self, run: int, entry_index: int) -> None:

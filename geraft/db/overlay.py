@@ -1,4 +1,5 @@
-"""Overlay: commits that are laid over an older version of the page store.
+"""Overlay: applies recent commits in memory on top of this machine's page store, so that a transaction can read a
+version of the database that the node has not written to its files yet.
 
 A writer gets such commits with its write lease, and a reader uses those that its process has just made.
 """

@@ -1,4 +1,6 @@
-"""The statement of a readiness page: it reads the newest version of a database from this machine's files."""
+"""The database check of the readiness page, which load balancers poll: a test query shows whether this machine can read
+the newest version of a database from its own files before a deadline.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""CarriedVariables: puts the variables outside an object into its snapshots, and sets them at an installation.
+"""CarriedVariables: saves the class attributes and global variables that commands have changed in the snapshots of a
+replicated object, and sets them again when a node restores a snapshot.
 
 The variables are one record, directly after the snapshot's header: [DELETE, VARIABLES, rows]. Releases up to 0.5.0 read
 it as the deletion of an attribute that no object has, so they open such a snapshot without the variables. Each row is

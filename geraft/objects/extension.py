@@ -1,4 +1,5 @@
-"""ObjectExtension: what a node does for a replicated object beyond the methods of RaftApp.
+"""ObjectExtension: the hooks by which a node keeps an edit of a replicated class from changing the results of old log
+entries. A node calls these hooks in addition to the methods of RaftApp.
 
 The user may edit the class between two starts. So the node records the outcome of each entry, and compares its replay
 with that record. It also makes a snapshot when it is idle or stops, so that the edited class need not apply old

@@ -1,4 +1,8 @@
-"""Finds and repeats the function that sets a global variable at its first use. OuterState compares the results."""
+"""Recognises lazy initialisation of a global variable, so that it is not mistaken for a change of replicated state.
+
+This module finds the function that sets the variable at its first use, and runs that function again. OuterState
+compares the results.
+"""
 
 from __future__ import annotations
 

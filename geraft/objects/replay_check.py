@@ -1,4 +1,5 @@
-"""ReplayCheck: a replay may continue exactly if it produces what the first run produced.
+"""ReplayCheck: detects that replayed log entries have other results than in their first run, for example after an edit
+of the replicated class. The replay continues only while the results are the same.
 
 A *step* is one call of the object for a log entry. Its number is the entry's index for a command or a batch of
 commands, and the negated index for time_passed. The record of a batch of entries is two dicts by step, as MessagePack:

@@ -1,4 +1,6 @@
-"""UserCode: the methods of a user's class that change its state, and whether a snapshot would keep what they did."""
+"""UserCode: determines which state-changing methods of a replicated class the user has written, as opposed to geraft.
+It also checks that a snapshot can reproduce the state that these methods have built, and warns if it can't.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""DatabasesExtension: what a node does for the databases of geraft.db beyond the methods of RaftApp."""
+"""DatabasesExtension: the hooks by which a node serves the write leases of geraft.db, and maintains the files of its
+databases. A node calls these hooks in addition to the methods of RaftApp.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""FileCare: looks after the files of a node's databases once a second, and does what they need."""
+"""FileCare: schedules the maintenance of a node's database files. Once a second, it has FileUpkeep (upkeep.py) examine
+the files, and then starts the repairs, verifications, checkpoints and snapshots that are due.
+"""
 
 from __future__ import annotations
 

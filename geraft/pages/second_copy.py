@@ -1,7 +1,8 @@
-"""SecondCopyCheck: reads the snapshot and the log that a start from a checkpoint has not read.
+"""SecondCopyCheck: verifies the newest snapshot and the log in the background after a node has started from a
+checkpoint, because such a start reads neither of them in full.
 
-They are the node's second copy of its pages. If they are damaged, a new snapshot replaces them while the page stores
-are still whole.
+The snapshot and the log are the node's second copy of its database pages. If they are damaged, a new snapshot replaces
+them while the page stores are still whole.
 """
 
 from __future__ import annotations

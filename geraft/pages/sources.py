@@ -1,4 +1,5 @@
-"""Source: the end of a reply, which names the node and the history that it comes from (docs/hazards.md, rule 48).
+"""Source: the trailer of a reply about a database's version. It identifies the answering node, that node's last term
+and the commit, so that a reader can detect local files from a diverged log (docs/hazards.md, rule 48).
 
 A running process of 0.5.0 may import this module, so it uses only names that 0.5.0 has.
 """
@@ -19,7 +20,7 @@ NAMES_TERM = "term_began_us" in pb.LeaseRep.DESCRIPTOR.fields_by_name
 
 
 class Source(NamedTuple):
-    """The node and the history from which a reply comes.
+    """The origin of a reply: the answering node, its last term, and the commit of the reported version.
 
     term_began_us: the Unix time of the first entry of the last term in that node's log; 0 if it is unknown.
     token: that of the commit that made the reply's version.

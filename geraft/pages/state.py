@@ -1,4 +1,4 @@
-"""Database: the replicated state of one database, without its pages."""
+"""DatabaseState: the replicated state of one database, without its pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""FileUpkeep: the care for the files of a node's databases. It finds damage, and decides when to free space."""
+"""FileUpkeep: the maintenance policy for a node's database files. It finds damage, deletes unused files, and decides
+when cleaning or a snapshot should free disk space. FileCare (file_care.py) schedules this work.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""UserClassChecks: what a node does with a class that a user may edit between two starts."""
+"""UserClassChecks: protects the state against a replicated class that the user edits between two starts of a node.
+It collects results for the comparison with a later replay, and decides when a snapshot should replace that replay.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The file of a checkpoint: a reference (references.py) that only shortens the next start of its node.
+"""The file format of a checkpoint: a record of a node's state that refers to its page stores instead of copying them
+(references.py). Its only purpose is to shorten the next start of that node.
 
 It lies in the directory `checkpoint` among the page stores, in the frame of a snapshot file. Its content is MAGIC, the
 length of a Position, that position in MessagePack, and the reference. The log store does not record it.

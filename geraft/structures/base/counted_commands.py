@@ -1,4 +1,8 @@
-"""The commands of structures after which a failed web request may still be repeated. All other commands count."""
+"""Classifies the commands of structures by whether they make it unsafe to repeat a failed web request.
+
+A command that does so "counts" as a change of its request (calls/request_writes.py). This module lists the exceptions,
+such as the commands of caches and locks. All other commands count.
+"""
 
 from __future__ import annotations
 

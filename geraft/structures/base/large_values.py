@@ -1,4 +1,5 @@
-"""Large lists and dicts in stored values: only the items that a command has used are copied at its end.
+"""Subclasses of list and dict that track which items of a large stored value a user's command has accessed. When the
+command ends, only these items have to be copied, and not the whole value.
 
 Python's containers do not report which items a command has reached, so loans.py has to copy a whole value. From
 LARGE_VALUES_LEVEL on, a command gets a large list or dict as an object of a subclass that notes these items. It holds
@@ -25,7 +26,7 @@ Copy = Callable[[Any], Any]
 
 
 class _Lent:
-    """The bookkeeping of a container that is lent to a command.
+    """Access tracking for a large container that a command shares with the structures until the command ends.
 
     _stored: the plain container that it stands for.
     _used: the positions or keys of the items that the command has read or written; None if it may have used any.

@@ -1,4 +1,5 @@
-"""Loans: how a command of a subclass exchanges values with the structures.
+"""Loans: lets a command in a user's subclass of Structures change stored values in place, and then replaces these
+values by copies, so that the user's code keeps no reference into the stored state.
 
 The command shares the values that it reads or stores, so a change in place takes effect without an assignment, as in
 `self.dict("d").setdefault(key, []).append(1)`. Programs and logs of earlier releases depend on that.

@@ -1,4 +1,5 @@
-"""The boundary between the structures and Python code that calls them directly: a subclass, or a test.
+"""Wraps the commands and queries of structures, so that Python code which calls them directly gets and passes copies of
+the stored values. Such code is a user's subclass of Structures, or a test.
 
 If such code and a structure referred to the same value, the code could change the value in place without a snapshot or
 state hash noticing. After a restart the two would also no longer share the value. Values are therefore copied when they

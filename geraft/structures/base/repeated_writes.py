@@ -1,4 +1,5 @@
-"""Selects exactly-once writes where the store supports them.
+"""Turns on the option exactly_once for a replicated object that is reached through a node, so that a write whose answer
+was lost can be sent again without being applied twice.
 
 A running process of 0.5.0 imports this module if it first uses a site's cache after an upgrade. So the module uses only
 names that 0.5.0 has (tests/compat/test_upgrade_in_place.py).

@@ -1,4 +1,5 @@
-"""PendingChanges: what pending entries may change in the structures, and which queries can pass them.
+"""PendingChanges: decides whether log entries that are not applied yet can change the answer to a query of a structure.
+If they can't, a lease read need not wait for these entries.
 
 Whatever the tables of this module do not list is a conflict (docs/hazards.md, rule 37).
 """

@@ -38,7 +38,7 @@ class Carrier(Protocol):
 
 
 class Held(Protocol):
-    """The attributes of a Message that this module uses."""
+    """A taken message: the attributes of a Message that this module uses."""
 
     is_settled: bool
     _lease: Lease

@@ -28,7 +28,7 @@ messages behind it."""
 
 
 class Source(Protocol):
-    """The attributes of a Queue that a Take uses."""
+    """A queue from which messages are taken: the attributes of a Queue that a Take uses."""
 
     store: ExchangeCommands
     name: str

@@ -214,7 +214,7 @@ class Worker(Generic[T]):
 
 
 class _Carrier:
-    """The Carrier that links a message to its worker.
+    """The link from a message to the worker that processes it. Implements Carrier.
 
     take: the request for the worker's next message; None if the worker processes only this one.
     """
