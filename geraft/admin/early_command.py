@@ -1,4 +1,5 @@
-"""Runs the command of a site before the site's own code opens the node.
+"""Runs `manage.py geraft` or `flask geraft` while the site is still loading, if the site's own code is about to open
+the node.
 
 A framework loads a site before it runs a command, and many sites query while they load. Such a query would found a
 cluster in the directory that is to be restored, or wait for the majority whose loss is to be repaired.

@@ -1,4 +1,5 @@
-"""Fills a log store with the segments of a continuous backup, without a hole and without a wrong joint.
+"""Fetches the segments of a continuous backup into a log store, for a restore or an export. It stops at a missing
+segment, and at a segment that was saved from a log with another preceding entry (WrongJoint).
 
 Memory holds the listing of one run and one group of segments, however long the backup is.
 """
@@ -29,7 +30,7 @@ GROUP_BYTES = 8 * 2**20
 
 
 class WrongJoint(Exception):
-    """The backup has another entry at the index of `reached`, which is the last entry that was fetched."""
+    """A log mismatch: the backup has another entry at the index of `reached`, the last entry that was fetched."""
 
     def __init__(self, reached: Stamp) -> None:
         super().__init__(reached)

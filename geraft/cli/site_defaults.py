@@ -1,4 +1,5 @@
-"""The settings of a site as defaults of the verbs, from its framework or from the variables GERAFT_*.
+"""Takes the defaults of command-line options, such as the data directory and the members, from the settings of a Django
+or Flask site. The settings come from the framework, or from the environment variables GERAFT_*.
 
 The variables never name the site's class, and the site's code may hold further settings. So a verb that writes to the
 directory checks what it assumes: see is_site_from_environment() and check_members().

@@ -1,4 +1,5 @@
-"""The checks before `db import --replace` replaces a database that neither the user nor a site has singled out.
+"""Keeps `geraft db import --replace` from overwriting the wrong database. The checks run if --name is missing, and the
+settings of a site do not determine the database either.
 
 Scripts rely on the default name. The import is therefore refused only if the file seems meant for another database.
 """

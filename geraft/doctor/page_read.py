@@ -1,4 +1,6 @@
-"""The read of a site's readiness page, which takes the same path as the site's queries."""
+"""The readiness check of a Django or Flask site: tests whether this process can read current data through its node and
+from its databases. The test read takes the same path as the site's queries.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""CacheReader: chooses how a site reads its cache: from kept values, or with the query that the cluster has.
+"""CacheReader: reads a site's cache from the copies in this process (kept_values.py) if they are current, and otherwise
+with a query to the cluster. The cluster's feature level decides which query is available.
 
 A running process of 0.5.0 may import this module, so it uses only names that 0.5.0 has, and new modules.
 """

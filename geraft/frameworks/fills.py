@@ -1,4 +1,5 @@
-"""Fills: sets of keys that a web request has found missing. They wait in the request, and travel as one entry.
+"""Batches the cache fills of a web request. A fill is a `set` of a key that the same request has found missing. The
+fills are buffered in the request, and then written together as one log entry.
 
 The nodes may drop a fill, but an invalidation must never be dropped, and it can look like a fill: Flask-Caching reads a
 version key and then sets it. So sets wait only in a request that has nothing to invalidate, which is a GET or HEAD

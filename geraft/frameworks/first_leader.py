@@ -1,4 +1,5 @@
-"""The wait of a site's starting process for the other machines, so that they may start in any order.
+"""Delays the first calls of a site's starting process until the cluster has a leader and the local node has caught up,
+so that the machines may start in any order.
 
 Many sites query while they load, and a web server ends if its site fails to load.
 """

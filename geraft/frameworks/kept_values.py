@@ -1,4 +1,5 @@
-"""KeptValues: the values of a cache that a process has read or just set, and reads again without a message.
+"""KeptValues: in-process copies of the values that this process has read from a replicated cache, or has just set.
+While the node's read lease shows that they are current, a read needs no request to the node.
 
 docs/hazards.md, rule 37, has the argument. A running process of 0.5.0 may import this module, but never uses it.
 """

@@ -1,4 +1,5 @@
-"""Keeps a process that has only a site's settings from running the directory of a site's own class (docs/hazards.md).
+"""Marks the data directory of a site that replicates its own class instead of Structures. The mark keeps a process that
+has the site's settings, but not that class, from running the node of the directory (docs/hazards.md).
 
 Such a process assumes the class Structures. Its node would skip the commands of any other class, and a later snapshot
 would drop them for good.

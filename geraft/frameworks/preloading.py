@@ -1,4 +1,6 @@
-"""Loads in advance the code that the services of a site will need."""
+"""Imports the modules of geraft that a site will need while the site loads, so that forked workers share their memory
+and the first request does not wait for imports.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""SiteCache: the cache behind the cache backends, sessions and rate limits of a site."""
+"""SiteCache: the replicated cache behind the cache backends, sessions and rate limits of a site. It extends Cache with
+exactly-once writes, the handling of values that are too large, and a warning when the cache is nearly full.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The settings of a directory that a database URL or a broker URL names (docs/configuration.md).
+"""Finds the settings with which to open a node if a database URL or a broker URL names its data directory. They come
+from the URL, from a site that this process has loaded, and from the environment (docs/configuration.md).
 
 The directory gets all settings of a site only if it is the directory of that site. Another node must take neither the
 site's address nor its backup.

@@ -1,4 +1,5 @@
-"""The counters of a connection that statements can read: last_insert_rowid() and changes().
+"""Saves and restores the SQLite counters last_insert_rowid() and changes(), so that statements read the same values on
+every node.
 
 A node's internal statements change these counters, and those statements differ between nodes, so the counters have to
 be reset. SQLite has no call that sets changes(), so both counters are set by writes to a temporary table.

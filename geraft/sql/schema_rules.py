@@ -1,4 +1,5 @@
-"""Rules for writes that depend on the tables in the database. They hold from feature level 2 on.
+"""Rules that keep SQL writes from having different results on different nodes, or from crashing the nodes. This module
+has the rules that depend on the schema of the database. They hold from feature level 2 on.
 
 SchemaRules enforces these for the writer:
 

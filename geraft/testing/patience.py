@@ -1,4 +1,5 @@
-"""Makes geraft's short time limits patient, so that a slow machine can't change the result of a test.
+"""Raises geraft's short time limits to a minute during tests, so that a slow machine can't change the result of a test.
+Such a limit is called patient.
 
 geraft/common/time_limits.py lists the limits. The fixture patient_limits and the marker real_limits use this module.
 """

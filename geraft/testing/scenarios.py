@@ -167,7 +167,7 @@ class InFlight:
 
 
 class Story:
-    """A cluster, and the commands that a scenario can use. Servers are called 1, 2, 3, ..."""
+    """The interpreter of a scenario: a cluster, and the commands that act on it. Servers are called 1, 2, 3, ..."""
 
     def __init__(self) -> None:
         self.settings = Settings()

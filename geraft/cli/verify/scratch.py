@@ -28,7 +28,10 @@ ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Scratch(NamedTuple):
-    """check: a function that repeats an interruption at once, so that one which the app has caught causes no fault."""
+    """The temporary directory of a trial restore.
+
+    check: a function that repeats an interruption at once, so that one which the app has caught causes no fault.
+    """
 
     path: Path
     check: Callable[[], None]

@@ -1,5 +1,5 @@
-"""Streams of keep-alives between the processes of simulated servers that are quiescent (runtime/loop/quiescence.py,
-transport/members/multiplexer.py).
+"""Simulates the keep-alive streams between processes. Keep-alives replace the Raft heartbeats while an idle cluster is
+quiescent (runtime/loop/quiescence.py, transport/members/multiplexer.py).
 
 Each server has a stream to each other server. Like a gRPC stream it delivers in order and without loss until it breaks:
 when a message can't get through, or when the process at one end crashes. Each end detects the break at a different

@@ -1,4 +1,5 @@
-"""Faults that occur only with state checks, so that older seeds replay unchanged.
+"""Injects two further faults into a simulation: the quarantine of a server, and the loss of leadership during a lease.
+They occur only if the servers compare state hashes (state checks), so that older seeds replay unchanged.
 
 Servers enter quarantine as if a state check had found their state to be wrong. Their states are in fact correct, so the
 referee keeps checking them. Only one server at a time is in quarantine, because only a minority can differ from the

@@ -1,4 +1,6 @@
-"""The settings that decide which fills of caches wait in their request."""
+"""Reads the Django settings for batched cache fills: which caches have the option BATCH_FILLS, and which keys belong to
+sessions and are never batched. A fill is a `set` of a key that the same request has found missing.
+"""
 
 from __future__ import annotations
 

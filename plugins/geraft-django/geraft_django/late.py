@@ -1,4 +1,5 @@
-"""The names that need the structures. Each is imported at its first use as an attribute of this module.
+"""Lazy imports of the classes and functions that depend on geraft.structures. Each name is imported at its first use as
+an attribute of this module.
 
 Django loads the cache backend, the middleware and the views for its checks, and so for almost every command. The
 structures take longer to import than all other parts of geraft that such a command needs.

@@ -1,4 +1,6 @@
-"""The part of a request in which the fills of caches wait: after its session is opened, until its view has returned."""
+"""Starts and ends the batching of cache fills in each Flask request. A fill is a `set` of a key that the request has
+found missing. Fills are buffered from after the session is opened until the view has returned.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The objects behind Flask's proxies.
+"""Unwraps Flask's context-local proxies, such as current_app, to the objects that they stand for.
 
 This is a module of its own, because a running site of 0.5.0 may import `cache` or `rate_limits` after an upgrade. The
 modules that it has loaded before lack this function.

@@ -1,4 +1,6 @@
-"""FlaskNode: the node of a site, which its settings alone can open, also before Geraft(app) is called."""
+"""FlaskNode: opens the node of a Flask site at its first use in each process. It needs only the site's settings, so a
+database or a cache can use the node before Geraft(app) is called.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Importing this module registers the transport, and lets Celery send tasks as sending.py describes.
+"""The module that a Celery app imports to use geraft. The import registers the transport for geraft:// broker URLs, and
+makes Celery batch the tasks of a group and retry a worker's sends during an outage (sending.py).
 
 GeraftScheduler lets several processes of Celery beat run, of which only one is active. If it dies, another one takes
 over.

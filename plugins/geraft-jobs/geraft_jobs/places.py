@@ -1,4 +1,5 @@
-"""Parses the URLs of the broker and the result backend, and checks their options.
+"""Parses the URLs of Celery's broker and result backend, checks their options, and connects to the cluster that they
+name.
 
 geraft:///srv/shop/n1 names the directory of a node, and geraft://host:port names a member.
 """

@@ -1,4 +1,6 @@
-"""Finds the store that the settings of a scheduler name."""
+"""Resolves the `store` setting of a scheduler, of Tasks or of a broker to the cluster's Structures object. The setting
+may be that object, a function that returns it, or an import path.
+"""
 
 from __future__ import annotations
 
