@@ -25,7 +25,7 @@ from geraft.cli.log import read_batches, read_groups
 from geraft.cli.log_comparison import LogComparison
 from geraft.cli.log_stores import find_store, open_log_store
 from geraft.cli.progress import progress_bar
-from geraft.cli.saved_log import SavedLog, WrongJoint
+from geraft.cli.saved_log import SavedLog, SegmentMismatch
 from geraft.cli.times import local_time
 from geraft.cli.two_histories import describe_choices
 from geraft.common.urls import without_secrets
@@ -153,14 +153,14 @@ def moment_in_backup(
                 store = stack.enter_context(_copy_of_log(moment))
                 try:
                     last_index = SavedLog(place, history, key, _last_stamp(moment), at).copy_to(store)
-                except WrongJoint as joint:
+                except SegmentMismatch as joint:
                     raise _contradiction(log_place, joint.reached.entry.index) from None
                 moment = _followed(moment, store, last_index, at)
         elif place is not None:
             store = stack.enter_context(_temporary_log(head.cluster_id, begin))
             try:
                 last_index = SavedLog(place, history, key, Stamp.of_backup(head), at).copy_to(store)
-            except WrongJoint as joint:
+            except SegmentMismatch as joint:
                 raise Failed(describe_choices(place, history, key, fetched.name, joint.reached, at)) from None
             moment = _followed(moment, store, last_index, at)
         yield moment

@@ -1,5 +1,5 @@
 """Fetches the segments of a continuous backup into a log store, for a restore or an export. It stops at a missing
-segment, and at a segment that was saved from a log with another preceding entry (WrongJoint).
+segment, and at a segment that was saved from a log with another preceding entry (SegmentMismatch).
 
 Memory holds the listing of one run and one group of segments, however long the backup is.
 """
@@ -29,7 +29,7 @@ GROUP_BYTES = 8 * 2**20
 """Limits of the segments that are fetched together, and stored in one write. A larger segment is a group by itself."""
 
 
-class WrongJoint(Exception):
+class SegmentMismatch(Exception):
     """A log mismatch: the backup has another entry at the index of `reached`, the last entry that was fetched."""
 
     def __init__(self, reached: Stamp) -> None:
@@ -66,12 +66,12 @@ class SavedLog:
     def copy_to(self, store: RaftStorage) -> int:
         """Append the entries to the store, and return the last index.
 
-        Raises Failed if a segment is missing or damaged, and `at` lies behind the segments before it. Raises WrongJoint
-        if such a segment continues other entries.
+        Raises Failed if a segment is missing or damaged, and `at` lies behind the segments before it. Raises
+        SegmentMismatch if such a segment continues other entries.
         """
         self._follow(lambda batches: store.write(None, batches))
         if self._has_wrong_joint and (self._at is None or self._at > self._reached):
-            raise WrongJoint(self._last)
+            raise SegmentMismatch(self._last)
         if self._has_wrong_joint or self._is_beyond_at():
             return self._index
         is_enough = self._at is not None and self._at <= self._reached and self._index >= self._due_index

@@ -121,7 +121,7 @@ class LeaderProbe:
         return unreachable
 
 
-class OpenQuestion:
+class PendingLeaderRequest:
     """A request for the leader that one server has not answered yet.
 
     probe: the newest probe that needs the answer.
@@ -148,7 +148,7 @@ class LeaderSearch:
         self._sender = sender
         self._lock = native_lock()
         self._probe: LeaderProbe | None = None
-        self._open_questions: dict[str, OpenQuestion] = {}
+        self._open_questions: dict[str, PendingLeaderRequest] = {}
 
     @property
     def question_seconds(self) -> float:
@@ -246,7 +246,7 @@ class LeaderSearch:
             if earlier is not None and self.may_be_answered(earlier.began_at):
                 earlier.probe = max(earlier.probe, probe, key=lambda one: one.began_at)
                 return
-            question = self._open_questions[address] = OpenQuestion(probe)
+            question = self._open_questions[address] = PendingLeaderRequest(probe)
 
         def answered(answer: Any, error: GeraftError | None) -> None:
             with sections.exclusive, self._lock:

@@ -82,7 +82,10 @@ class Route(ABC):
         raise NodeStopped("this process has no node")
 
     def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
-        """Like `attempt_at_home`, but send the call to the leader too if that node does not answer soon."""
+        """Like `attempt_at_home`, but send the call to the leader too if that node does not answer soon.
+
+        Both names must stay: a running process of 0.5.0 may import db/link.py, which calls them on its old Route.
+        """
         return self.attempt(kind, command, session, deadline)
 
     @abstractmethod

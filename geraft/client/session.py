@@ -138,7 +138,7 @@ class WriteSession:
             finally:
                 if failed is None:
                     name.outstanding.pop(name.number, None)
-        return _WriteAttempts(self, kind, command, deadline, held, name, failed).go_on()
+        return _WriteAttempts(self, kind, command, deadline, held, name, failed).repeat_until_resolved()
 
     def write_all(self, kind: CallKind, commands: list[bytes], deadline: float, attempt: AttemptAll) -> list[Any]:
         """Write all commands like `write`, but send their first attempts in one batch.
@@ -171,7 +171,9 @@ class WriteSession:
                 found = [error] * len(calls)
             for command, name, answer in zip(left, names, found, strict=True):
                 if isinstance(answer, GeraftError):
-                    answer = _result_or_error(_WriteAttempts(self, kind, command, deadline, held, name, answer).go_on)
+                    answer = _result_or_error(
+                        _WriteAttempts(self, kind, command, deadline, held, name, answer).repeat_until_resolved
+                    )
                 else:
                     name.outstanding.pop(name.number, None)
                 answers.append(answer)
@@ -344,7 +346,7 @@ class _WriteAttempts:
             return not isinstance(error, SessionExpired)
         return self._session.may_retry_nothing(error)
 
-    def go_on(self) -> Any:
+    def repeat_until_resolved(self) -> Any:
         """Repeat the write until its outcome is known, or the deadline has passed."""
         try:
             return retry_until(self._deadline, self.attempt, self.may_retry)

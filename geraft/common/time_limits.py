@@ -96,7 +96,7 @@ class TimeLimits:
     member_seed_check_seconds: float = 0.5
     """How long a restarted member waits for the seeds, to check that they belong to its cluster."""
     member_standing_seconds: float = 0.5
-    """Time limit for a server's answer about its standing. It is short, because the start of a node may wait for it."""
+    """Time limit for a server's report of its cluster. It is short, because the start of a node may wait for it."""
     member_other_leader_seconds: float = 10.0
     """How long a starting node whose files contradict its log waits for the other members to show a leader."""
     member_unreachable_seconds: float = 3.0

@@ -27,7 +27,7 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
 
     quiescence          whether a group is idle
     admission           whether a server accepts a connection or a message of another server
-    standing            whether a server with a log may run, judged from the answers of the other servers
+    store_validation    whether a server with a log may run, judged from the answers of the other servers
     replication         appends and heartbeats, on the leader and on followers
     election            votes and pre-votes
     state_checks        comparing the servers' states

@@ -15,7 +15,7 @@ from geraft.core import roles
 from geraft.core.membership import PeerRefusal
 
 if TYPE_CHECKING:
-    from geraft.core.events import RivalMet
+    from geraft.core.events import RivalLeaderSeen
     from geraft.core.state import RaftState
 
 
@@ -53,8 +53,8 @@ def refusal_of(
     return refusal
 
 
-def meet_rival(raft: RaftState, event: RivalMet) -> None:
+def note_rival_leader(raft: RaftState, event: RivalLeaderSeen) -> None:
     """Stop leading for a while if we are the only voter, as the leader of another cluster takes us for its member."""
     if raft.is_only_voter:
-        raft.standing.meet_rival(event.leader, raft.now)
+        raft.store_membership.note_rival_leader(event.leader, raft.now)
         roles.become_follower(raft, raft.term, "")

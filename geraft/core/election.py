@@ -185,11 +185,11 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
         and is_next
         and (request.sender in members or not members)  # a leader transfers only to servers that a quorum has as voters
     )
-    if request.term < raft.term or (hears_leader(raft) and not forced):
+    if request.term < raft.term or (is_leader_alive(raft) and not forced):
         _answer(raft, request, granted=False)
         return
     up_to_date = request.last_entry >= raft.log.last_entry and not raft.lost_data
-    if raft.standing.is_newcomer and not raft.was_member:
+    if raft.store_membership.is_newcomer and not raft.was_member:
         up_to_date = False  # the candidate mistakes us for a lost server, whose votes and entries we lack
     if raft.is_only_voter and may_campaign(raft):
         # The only voter elects itself. If the candidate has a later configuration, our store may be an older copy that
@@ -240,7 +240,7 @@ def refuse_vote(raft: RaftState, request: RequestVote) -> None:
     _answer(raft, request, granted=False)
 
 
-def hears_leader(raft: RaftState) -> bool:
+def is_leader_alive(raft: RaftState) -> bool:
     """Return whether an election would disturb a live leader.
 
     That is the case if we lead, or have received a message from the leader within an election timeout. After a restart

@@ -37,7 +37,7 @@ class Found:
 
 
 @frozen_dataclass
-class Born:
+class RecordBirth:
     """Request to the leader to record the cluster's identity and generation (its birth) in the configuration.
 
     index: the entry that determines the birth, and must be committed first; 0 if it is committed.
@@ -48,7 +48,7 @@ class Born:
 
 
 @frozen_dataclass
-class RivalMet:
+class RivalLeaderSeen:
     """The leader of another cluster has contacted this server under its name."""
 
     leader: str
@@ -386,8 +386,8 @@ Event = (
     PeerMessage
     | Tick
     | Found
-    | Born
-    | RivalMet
+    | RecordBirth
+    | RivalLeaderSeen
     | NewcomerMarkChanged
     | Propose
     | ReadRequested

@@ -72,7 +72,7 @@ class FailureDetector:
         self._samples: deque[float] = deque([self.expected_seconds] * FIRST_SAMPLES, WINDOW_SAMPLES)
         self._suspect_after_seconds = None
 
-    def heard(self, now_seconds: float) -> None:
+    def record_message(self, now_seconds: float) -> None:
         """Record the arrival of a heartbeat or an append. Messages that arrive together count as one."""
         self.has_exited = False  # the report of its exit was wrong
         silence = now_seconds - self.heard_at_seconds

@@ -22,9 +22,9 @@ from geraft.core.entries import EntryBatch, EntryKind
 from geraft.core.membership import AddServer, Configuration, RemoveServer, initial_cluster_id, initial_configuration
 
 if TYPE_CHECKING:
-    from geraft.core.events import Born, Found, NewcomerMarkChanged
-    from geraft.core.standing import Standing
+    from geraft.core.events import Found, NewcomerMarkChanged, RecordBirth
     from geraft.core.state import RaftState
+    from geraft.core.store_validation import ServerReport
 
 
 UNNAMED = "existing"
@@ -93,7 +93,7 @@ class Wait:
 Move = Enter | Request | Wait
 
 
-def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str = "") -> Move:
+def next_move(own: Applicant, answers: Mapping[str, ServerReport], entered_id: str = "") -> Move:
     """Return the next action of a server that wants to found or join a cluster.
 
     answers: the answers of the other listed servers, by id. Servers that did not answer are missing.
@@ -126,7 +126,7 @@ def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str =
     return _join(own, cluster_id, members, is_unused=not clusters and len(answers) == len(own.listed) - 1)
 
 
-def _found(own: Applicant, answers: Mapping[str, Standing]) -> Move:
+def _found(own: Applicant, answers: Mapping[str, ServerReport]) -> Move:
     """Found a cluster if enough servers with the same list are undecided.
 
     With a secret, all listed servers are needed. Without a secret, a majority is enough.
@@ -157,7 +157,7 @@ def _founded_id(own: Applicant, first: Configuration) -> str:
     return f"{voters_id}.{hashlib.sha256(stores.encode()).hexdigest()[:16]}" if stores else voters_id
 
 
-def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, is_unused: bool) -> Move:
+def _join(own: Applicant, cluster_id: str, answers: Mapping[str, ServerReport], *, is_unused: bool) -> Move:
     """Return the action for joining a cluster: enter it if its configuration has our store id, else request to be
     added.
 
@@ -242,10 +242,10 @@ def found(raft: RaftState, event: Found) -> None:
 
 def note_newcomer_mark(raft: RaftState, event: NewcomerMarkChanged) -> None:
     """Record whether our store enters the cluster as a newcomer, and not as a founder."""
-    raft.standing.is_newcomer = event.is_set
+    raft.store_membership.is_newcomer = event.is_set
 
 
-def record_birth(raft: RaftState, event: Born) -> None:
+def record_birth(raft: RaftState, event: RecordBirth) -> None:
     """Add the birth to the configuration, as soon as this leader may append one.
 
     The birth follows from committed entries. So a leader that lacks this configuration appends an equal birth.

@@ -119,7 +119,7 @@ def _target_of(raft: RaftState, leader: Leadership, wanted: MembershipChange) ->
     """
     target = configuration_after(raft.configuration, wanted)
     replaces = isinstance(wanted, RemoveServer) and wanted.replaced_by and wanted.id
-    if replaces and target != raft.configuration and replaces in replication.recently_heard(raft, leader):
+    if replaces and target != raft.configuration and replaces in replication.recently_active(raft, leader):
         raise ChangeRefused(f"{_named(raft, replaces)} still answers: two servers have the same id")
     return target
 
@@ -133,7 +133,7 @@ def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
     """
     configuration = raft.configuration
     lossy = sorted(raft.peers.with_lost_data & configuration.voter_ids)
-    if not lossy or not is_quorum(replication.recently_heard(raft, leader), configuration.quorum_groups):
+    if not lossy or not is_quorum(replication.recently_active(raft, leader), configuration.quorum_groups):
         return False
     step = configuration_after(configuration, DemoteServer(id=lossy[0]))
     if not exclusive_lease.allows_voter_change(raft, leader, step):
@@ -177,7 +177,7 @@ def _why_not_committable(raft: RaftState, leader: Leadership, step: Configuratio
     could."""
     if step.voter_ids == raft.configuration.voter_ids and not step.outgoing:
         return ""
-    heard = replication.recently_heard(raft, leader)
+    heard = replication.recently_active(raft, leader)
     if is_quorum(heard, step.quorum_groups):
         return ""
     silent = ", ".join(

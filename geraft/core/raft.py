@@ -43,7 +43,6 @@ from geraft.core.events import (
     AppCodeEdited,
     Applied,
     AppStateDiverged,
-    Born,
     ChangeMembership,
     CommitNoticeDue,
     CommitReported,
@@ -67,8 +66,9 @@ from geraft.core.events import (
     ReadLeaseGivenUp,
     ReadLeaseWanted,
     ReadRequested,
+    RecordBirth,
     ReplaceDivergedState,
-    RivalMet,
+    RivalLeaderSeen,
     SettingsChanged,
     SnapshotCreated,
     SnapshotDamaged,
@@ -180,10 +180,10 @@ class Raft(RaftState):
         if isinstance(message, AppendEntries | Heartbeat | OfferSnapshot):
             if self.configuration.voter_ids == {self.id} and election.may_campaign(self):
                 if self.leadership is not None or self.has_rival:
-                    admission.meet_rival(self, RivalMet(leader=message.sender))
+                    admission.note_rival_leader(self, RivalLeaderSeen(leader=message.sender))
                 return False
             has_leader = bool(self.leader_id) or message.term > self.term
-            return not (has_leader and election.hears_leader(self))
+            return not (has_leader and election.is_leader_alive(self))
         return message.term == self.term  # from a removed member that still receives the log
 
     def tick(self, event: Tick) -> None:
@@ -307,8 +307,8 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
     [
         (EVERY_ROLE, Tick, Raft.tick),
         (EVERY_ROLE, Found, founding.found),
-        (EVERY_ROLE, Born, founding.record_birth),
-        (EVERY_ROLE, RivalMet, admission.meet_rival),
+        (EVERY_ROLE, RecordBirth, founding.record_birth),
+        (EVERY_ROLE, RivalLeaderSeen, admission.note_rival_leader),
         (EVERY_ROLE, NewcomerMarkChanged, founding.note_newcomer_mark),
         (EVERY_ROLE, Persisted, Raft.persisted),
         (EVERY_ROLE, Applied, Raft.applied),

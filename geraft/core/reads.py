@@ -156,7 +156,7 @@ def confirming_term(raft: RaftState) -> int:
     thread may call it.
     """
     term, leader_id = raft.term, raft.leader_id
-    if raft.standing.heartbeat_term != term or raft.lost_data:
+    if raft.store_membership.heartbeat_term != term or raft.lost_data:
         return 0  # our store may have lost a vote in a later term
     return term if leader_id not in ("", raft.id) and _is_quorum_with(raft, leader_id) else 0
 

@@ -59,7 +59,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
     """Send heartbeats, and repeat messages that may have been lost. Step down if no quorum answers (check-quorum,
     6.2)."""
     settings = raft.settings
-    if not hears_quorum(raft, leader):
+    if not has_active_quorum(raft, leader):
         roles.become_follower(raft, raft.term, "")
         return
     if raft.now >= leader.heartbeat_at_seconds:
@@ -75,18 +75,18 @@ def tick(raft: RaftState, leader: Leadership) -> None:
             send_probe(raft, leader, id)
 
 
-def hears_quorum(raft: RaftState, leader: Leadership) -> bool:
+def has_active_quorum(raft: RaftState, leader: Leadership) -> bool:
     """Return whether a quorum has answered recently: within the time that followers wait before they campaign.
 
     With a shorter limit the leader would step down before any follower suspects it, and the cluster would have no
     leader meanwhile.
     """
     # A leader that is no longer a voter continues until its removal is committed (4.2.2), and is not counted.
-    heard = recently_heard(raft, leader, raft.settings.acceptable_pause_seconds)
+    heard = recently_active(raft, leader, raft.settings.acceptable_pause_seconds)
     return is_quorum(heard, raft.configuration.quorum_groups)
 
 
-def recently_heard(raft: RaftState, leader: Leadership, patience_seconds: float = 0.0) -> set[str]:
+def recently_active(raft: RaftState, leader: Leadership, patience_seconds: float = 0.0) -> set[str]:
     """Return this server and the followers that have answered within an election timeout plus patience_seconds.
 
     Members whose stores have lost acknowledged data are excluded.
@@ -455,9 +455,9 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
     if request.term_marks and raft.history.differs_from(request.term_marks, raft.seen_committed):
         refuse_history(raft, request.sender)
         return
-    roles.hear_leader(raft, request.sender)
-    if raft.standing.catch_up_term != request.term:
-        raft.standing.catch_up_to(request.term, max(request.commit_index, request.prev.index))
+    roles.record_leader_contact(raft, request.sender)
+    if raft.store_membership.catch_up_term != request.term:
+        raft.store_membership.catch_up_to(request.term, max(request.commit_index, request.prev.index))
     if detect_lost_entries(raft, request.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
     if raft.process.is_leaving and leaving.ignores(raft, request):
@@ -527,21 +527,23 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
     That is safe, because the index covers only entries that we have acknowledged in this term. The index is ignored if
     our store has lost any of these entries, after a disk failure or a restore of an older copy.
     """
-    roles.hear_leader(raft, request.sender)
+    roles.record_leader_contact(raft, request.sender)
     acknowledged = request.acknowledged
     lacks_acknowledged = detect_lost_entries(raft, acknowledged)
-    raft.standing.heartbeat_term = request.term  # after the check, as other threads read both results
+    raft.store_membership.heartbeat_term = request.term  # after the check, as other threads read both results
     if acknowledged is not None:
-        if raft.standing.catch_up_term != request.term:  # if we have acknowledged nothing, an append will follow
-            raft.standing.catch_up_index = acknowledged.entry.index or raft.log.last_entry.index + 1
+        if (
+            raft.store_membership.catch_up_term != request.term
+        ):  # if we have acknowledged nothing, an append will follow
+            raft.store_membership.catch_up_index = acknowledged.entry.index or raft.log.last_entry.index + 1
         # A voter that was demoted while it was down is confirmed only once its log shows that. A node that is confirmed
         # already stays so, as this heartbeat may be older than its promotion.
         lacks_demotion = raft.id in raft.configuration.voter_ids and not acknowledged.counted
-        is_confirmed = raft.standing.is_counted or not lacks_demotion
+        is_confirmed = raft.store_membership.is_counted or not lacks_demotion
         # This is set last, as other threads may then find us ready.
-        raft.standing.is_counted = is_confirmed and acknowledged.store_id == raft.store_id
+        raft.store_membership.is_counted = is_confirmed and acknowledged.store_id == raft.store_id
     elif request.lease_seconds is None and not request.elapsed_us:
-        raft.standing.is_counted = True  # a leader of a release before 0.1.0 names no stores
+        raft.store_membership.is_counted = True  # a leader of a release before 0.1.0 names no stores
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):
         raft.commit_to(request.commit_index)
     raft.cut.members_need_after = request.members_need_after or raft.cut.members_need_after

@@ -79,18 +79,18 @@ def become_leader(raft: RaftState) -> Leadership:
     raft.campaign.number_at_leader = raft.campaign.number
     follow(raft, raft.id)
     noop_index = raft.append_own(EntryKind.NOOP, (b"",))
-    raft.standing.catch_up_to(raft.term, noop_index)
-    raft.standing.is_counted = True  # last, as other threads may then find us ready
+    raft.store_membership.catch_up_to(raft.term, noop_index)
+    raft.store_membership.is_counted = True  # last, as other threads may then find us ready
     return leader
 
 
-def hear_leader(raft: RaftState, leader_id: str) -> None:
+def record_leader_contact(raft: RaftState, leader_id: str) -> None:
     """Record a sign of life of the leader of our term, and follow it, even as a candidate (3.4)."""
     if raft.role is not Role.FOLLOWER:
         become_follower(raft, raft.term, leader_id)
     else:
         follow(raft, leader_id)
-    raft.watch.heard(raft.now, raft.settings.election_timeout_seconds)
+    raft.watch.record_message(raft.now, raft.settings.election_timeout_seconds)
     raft.watch.patient_until_seconds = raft.now + raft.settings.patience_seconds
     raft.campaign.number_at_leader = raft.campaign.number
     raft.campaign.at_seconds = None

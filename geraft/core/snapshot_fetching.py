@@ -41,7 +41,7 @@ def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
         replication.refuse_history(raft, message.sender)
         return
     raft.history.note_offer(message.term_marks)
-    roles.hear_leader(raft, message.sender)
+    roles.record_leader_contact(raft, message.sender)
     if replication.detect_lost_entries(raft, message.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
     wanted = message.last_entry

@@ -47,7 +47,7 @@ from geraft.core.parts.history import History
 from geraft.core.parts.process import ProcessState
 from geraft.core.parts.read_lease import HeldReadLease
 from geraft.core.parts.snapshots import HeldSnapshots, LogCut
-from geraft.core.parts.stores import Peers, StoreStanding
+from geraft.core.parts.stores import Peers, StoreMembership
 from geraft.core.progress import FollowerProgress
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
@@ -137,7 +137,7 @@ class RaftState:
         self.cut = LogCut(log.base.index)
         if retention is not None:
             self.cut.keep_for_feeds(retention)
-        self.standing = StoreStanding(is_newcomer=is_newcomer)
+        self.store_membership = StoreMembership(is_newcomer=is_newcomer)
         self.peers = Peers(id, store_id, log.configuration)
         self.process = ProcessState()
         self.read_lease = HeldReadLease()
@@ -274,7 +274,7 @@ class RaftState:
     @property
     def is_removed(self) -> bool:
         """Whether this server has learned that it is no longer a member. A later configuration may add it again."""
-        return self.standing.removed_at >= self.log.configuration_index > 0
+        return self.store_membership.removed_at >= self.log.configuration_index > 0
 
     @property
     def was_member(self) -> bool:
@@ -284,8 +284,8 @@ class RaftState:
         have had the same id. They may even name its store, as that of a founder that never got an entry. So a newcomer
         skips the first configurations of the log that have its id as a voter.
         """
-        stores = (self.store_id,) if self.standing.is_newcomer else (self.store_id, "")
-        is_skipping = self.standing.is_newcomer
+        stores = (self.store_id,) if self.store_membership.is_newcomer else (self.store_id, "")
+        is_skipping = self.store_membership.is_newcomer
         for index, configuration in list(self.log.configurations):
             is_skipping = is_skipping and self.id in configuration.voter_ids and index > self.log.base.index
             member = configuration.members.get(self.id)
@@ -314,12 +314,12 @@ class RaftState:
         if configuration.voter_ids != {self.id}:
             return False
         store_id = configuration.members[self.id].store_id
-        return store_id == self.store_id or (not store_id and not self.standing.is_newcomer)
+        return store_id == self.store_id or (not store_id and not self.store_membership.is_newcomer)
 
     @property
     def has_rival(self) -> bool:
         """Whether we are the only voter, and the leader of another cluster has recently contacted us."""
-        return bool(self.standing.rival_id) and self.now < self.standing.rival_until_seconds
+        return bool(self.store_membership.rival_id) and self.now < self.store_membership.rival_until_seconds
 
     def refusal_of(self, sender: str, sender_store: str) -> PeerRefusal | None:
         """Return why this sender is not the member of its name; None if it may be.
@@ -328,7 +328,7 @@ class RaftState:
         configuration may have been replaced since.
         """
         refusal = refusal_of(self.log.configuration, self.peers.store_ids, sender, sender_store)
-        if refusal is not None and self.standing.is_newcomer and not self.was_member:
+        if refusal is not None and self.store_membership.is_newcomer and not self.was_member:
             return refusal_of(NO_MEMBERS, self.peers.store_ids, sender, sender_store)
         return refusal
 
@@ -564,8 +564,8 @@ class RaftState:
 
     def note_removal(self, index: int) -> None:
         """Record that the committed configuration at index does not contain us."""
-        if index > self.standing.removed_at and index >= self.log.configuration_index > 0:
-            self.standing.removed_at = index
+        if index > self.store_membership.removed_at and index >= self.log.configuration_index > 0:
+            self.store_membership.removed_at = index
             self.emit(RemovedFromCluster(index=index))
             if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
                 self.change_role(Role.FOLLOWER)

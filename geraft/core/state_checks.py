@@ -126,7 +126,7 @@ def _reporters(heard: Mapping[str, StateHash], wanted: StateHash) -> set[str]:
 
 def _all_answered(raft: RaftState, leader: Leadership, index: int) -> bool:
     """Return whether all servers heard recently have answered the check."""
-    return leader.tally.of(index).keys() >= replication.recently_heard(raft, leader)
+    return leader.tally.of(index).keys() >= replication.recently_active(raft, leader)
 
 
 def _compare_full(

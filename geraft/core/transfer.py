@@ -54,7 +54,7 @@ def hand_over_diverged(raft: RaftState, leader: Leadership) -> None:
     A voter whose process stalls, or which is in quarantine too, is chosen only after an election timeout. A leader on
     probation never chooses such a voter, because all servers may be on probation, and one must stay to check them.
     """
-    heard, last_index = replication.recently_heard(raft, leader), raft.log.last_entry.index
+    heard, last_index = replication.recently_active(raft, leader), raft.log.last_entry.index
     able = [
         (not progress.starved, progress.priority, progress.applied_index, id)
         for id, progress in leader.progress.items()
@@ -76,7 +76,7 @@ def _best_target(raft: RaftState, leader: Leadership, applied_index: int = 0, am
     applied_index: only voters whose app has applied this entry are considered.
     among: the followers to choose from; by default the followers that have answered recently.
     """
-    heard = among or replication.recently_heard(raft, leader)
+    heard = among or replication.recently_active(raft, leader)
     candidates = [
         (not progress.starved, progress.is_ready(raft.commit_index), progress.match_index, progress.priority, id)
         for id, progress in leader.progress.items()
@@ -152,7 +152,7 @@ def _hand_over_unreachable(raft: RaftState, leader: Leadership) -> bool:
         return False
     if leader.change is not None or raft.commit_index < leader.noop_index:
         return False
-    cut_off &= replication.recently_heard(raft, leader)
+    cut_off &= replication.recently_active(raft, leader)
     if not is_quorum(cut_off, raft.configuration.quorum_groups):
         return False
     raft.transfer_pauses.pause_unreachable(raft.now, raft.settings.election_timeout_seconds)
@@ -178,7 +178,7 @@ def _hand_over_to_preferred(raft: RaftState, leader: Leadership) -> None:
         return
     if leader.change is not None or raft.commit_index < leader.noop_index:
         return
-    heard = replication.recently_heard(raft, leader)
+    heard = replication.recently_active(raft, leader)
     rivals = [
         (progress.priority, id)
         for id, progress in leader.progress.items()

@@ -73,12 +73,12 @@ class Keeper:
         self,
         send: Callable[[list[bytes], float], object],
         commit: Callable[[bytes, float], object],
-        tell: Callable[[WriteLease, pb.LeaseAction.ValueType], object],
+        send_lease_call: Callable[[WriteLease, pb.LeaseAction.ValueType], object],
         kept: KeptLease,
     ) -> None:
         self._send = send
         self._commit = commit
-        self._tell = tell
+        self._send_lease_call = send_lease_call
         self._kept = kept
         self._leases: dict[WriteLease, weakref.ref[Owner]] = {}
         self._transactions: dict[object, weakref.ref[Owner]] = {}
@@ -134,7 +134,7 @@ class Keeper:
                     Waiter().wait(LOOP_TICK_SECONDS if self._kept.may_need_spare else TICK_SECONDS)
                     if (spare := self._kept.take_unused()) is not None:
                         with contextlib.suppress(GeraftError):
-                            self._tell(spare, pb.LEASE_ACTION_RELEASE)
+                            self._send_lease_call(spare, pb.LEASE_ACTION_RELEASE)
                     if self._leases or self._transactions:
                         self._tick()
                         while self._do_all_wait() and not self._asleep.acquire(True, SLEEP_SECONDS):
@@ -179,7 +179,7 @@ class Keeper:
         is_left_in_memory = lease.location in MEMORY_LOCATIONS and lease.phase is not ENDED
         if is_left_in_memory or lease.was_renewed:
             with contextlib.suppress(GeraftError):
-                self._tell(lease, pb.LEASE_ACTION_RELEASE)
+                self._send_lease_call(lease, pb.LEASE_ACTION_RELEASE)
         is_left_in_log = lease.location in LOG_LOCATIONS and lease.phase is not ENDED
         if is_left_in_log:
             commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
@@ -190,7 +190,7 @@ class Keeper:
             lease.renewed_at = now
             lease.was_renewed = True
             with contextlib.suppress(GeraftError):
-                self._tell(lease, pb.LEASE_ACTION_RENEW)
+                self._send_lease_call(lease, pb.LEASE_ACTION_RENEW)
 
     def _renew_in_log(self, lease: WriteLease, now: float, commands: list[bytes]) -> None:
         """Renew the lease if that is due. The renewal of a waiting writer is added to `commands`."""

@@ -22,10 +22,12 @@ class LeasedVersion:
     see: a function that records a version which was found in the page store.
     """
 
-    def __init__(self, lease_file: LeaseFileReader, ask: Callable[[], object], see: Callable[[Head], None]) -> None:
+    def __init__(
+        self, lease_file: LeaseFileReader, ask: Callable[[], object], record_version: Callable[[Head], None]
+    ) -> None:
         self._lease_file = lease_file
         self._ask = ask
-        self._see = see
+        self._record_version = record_version
         self._known = 0, -1
         """A lease's `run` (see below) and a log index. The process has seen each commit up to that index.
 
@@ -54,7 +56,7 @@ class LeasedVersion:
         if run == lease.run and lease.database_index <= known_index:
             self._lease_file.count_read()
         elif run == lease.run and (head := _stored_head(file)) and head.entry_index == lease.database_index:
-            self._see(head)
+            self._record_version(head)
             self._known = run, head.entry_index
             self._lease_file.count_read()
         else:

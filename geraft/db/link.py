@@ -138,7 +138,7 @@ class DatabaseLink:
         self.directory = _directory_of(node)
         self.generation = fork_generation()
         self._kept = KeptLease(self._encode, lambda call: self._slot.route.submit_at_home(call))
-        self.keeper = Keeper(node.apply_many, node.commit, self._tell, self._kept)
+        self.keeper = Keeper(node.apply_many, node.commit, self._send_lease_call, self._kept)
         self.fences: list[Callable[[], None]] = []
         """Functions that are called before each commit of this process, and prevent it by raising an error."""
         self._slot = node._slot()
@@ -149,8 +149,12 @@ class DatabaseLink:
         self._own_commit: OwnCommit | None = None
         self._history = HistoryCheck(node.id)
         ask_under_lease = partial(self._ask_for_version, consistency="lease")
-        self._leased_version = LeasedVersion(LeaseFileReader(lease_path_of(node)), ask_under_lease, self._see_stored)
-        self._sole_voter_version = LeasedVersion(SoleVoterReader(node), self._ask_for_version, self._see_stored)
+        self._leased_version = LeasedVersion(
+            LeaseFileReader(lease_path_of(node)), ask_under_lease, self._record_stored_version
+        )
+        self._sole_voter_version = LeasedVersion(
+            SoleVoterReader(node), self._ask_for_version, self._record_stored_version
+        )
         self._feature_level = 0
         self._pages_per_command = PAGES_PER_COMMAND
         self._description = f"{os.uname().nodename[:80]}:{os.getpid()}".encode(errors="replace")[:DESCRIPTION_BYTES_MAX]
@@ -247,17 +251,17 @@ class DatabaseLink:
 
     def _take(self, answer: bytes) -> Reply:
         reply = Reply.decode(answer)
-        self._see(reply.generation, reply.version, reply.entry_index)
+        self._record_version(reply.generation, reply.version, reply.entry_index)
         if reply.feature_level > self._feature_level:
             self._feature_level = reply.feature_level
         return reply
 
-    def _see(self, generation: int, version: int, entry_index: int) -> None:
+    def _record_version(self, generation: int, version: int, entry_index: int) -> None:
         if (seen := (generation, version, entry_index)) > self._seen:
             self._seen = seen
 
-    def _see_stored(self, head: Head) -> None:
-        self._see(self._seen[0], head.version, head.entry_index)
+    def _record_stored_version(self, head: Head) -> None:
+        self._record_version(self._seen[0], head.version, head.entry_index)
 
     def begin_reading(
         self,
@@ -340,7 +344,7 @@ class DatabaseLink:
             **fields,
         ).SerializeToString()
 
-    def _tell(self, lease: WriteLease, action: pb.LeaseAction.ValueType) -> None:
+    def _send_lease_call(self, lease: WriteLease, action: pb.LeaseAction.ValueType) -> None:
         """Renew or release a lease that is not in the log."""
         self._attempt(CallKind.LEASE, self._encode(lease, action), None, monotonic() + RELEASE_SECONDS)
 
@@ -359,7 +363,7 @@ class DatabaseLink:
             reply = self._wait_in_queue(lease, timeout_seconds, read_version)
         else:
             lease.base = UNCONFIRMED
-        self._see(self._seen[0], reply.version, reply.entry_index)
+        self._record_version(self._seen[0], reply.version, reply.entry_index)
         if NAMES_TERM and reply.term_began_us not in (0, self._history.term_began_us):
             self._note_source(Source(reply.term_began_us, token=b"", node_id=""), is_current=True)
         lease.renewed_at = monotonic()
@@ -449,7 +453,7 @@ class DatabaseLink:
             if lease.location in LOG_LOCATIONS:
                 self._write(Kind.RELEASE, lease, seconds=RELEASE_SECONDS)
             elif lease.phase is not ENDED:
-                self._tell(lease, pb.LEASE_ACTION_RELEASE)
+                self._send_lease_call(lease, pb.LEASE_ACTION_RELEASE)
             lease.phase = ENDED
         self._kept.end(is_committed=False)
 

@@ -216,7 +216,7 @@ class OpenedNode(NodeMethods):
         self._stopped = False
 
     def __repr__(self) -> str:
-        access = self._made_access()
+        access = self._existing_access()
         if access is None or self._stopped:
             state = "stopped" if self._stopped else "not opened in this process yet"
         elif access.attached_at is None:
@@ -252,7 +252,7 @@ class OpenedNode(NodeMethods):
         timeout_seconds = send_before_stop(self, timeout_seconds)
         self._stopped = True
         self._close_other_servers()
-        access = self._made_access()
+        access = self._existing_access()
         if access is not None:
             access.stop(timeout_seconds)
 
@@ -262,7 +262,7 @@ class OpenedNode(NodeMethods):
     @property
     def raft_node(self) -> RaftNode | None:
         """The RaftNode if it runs in this process, else None. Use it for the node's settings."""
-        access = self._made_access()
+        access = self._existing_access()
         return access.running_node if access is not None else None
 
     @property
@@ -280,7 +280,7 @@ class OpenedNode(NodeMethods):
     @property
     def attached_at(self) -> float | None:
         """Unix time at which this process attached to the process that runs the node; None if the node runs here."""
-        access = self._made_access()
+        access = self._existing_access()
         return access.attached_at if access is not None else None
 
     def _has_ended(self) -> bool:
@@ -288,7 +288,7 @@ class OpenedNode(NodeMethods):
 
     def leader_elsewhere(self) -> Client | None:
         """Return a client that calls the leader; None if the leader runs in this process. For internal use."""
-        access = self._made_access() or self._access()
+        access = self._existing_access() or self._access()
         node = access.running_node
         if node is None:
             return access.client
@@ -305,7 +305,7 @@ class OpenedNode(NodeMethods):
         the node move to that process, and blocks until the node has moved. Returns whether some process that uses the
         data directory lacks `ability`. For internal use.
         """
-        access = self._made_access() or self._access()
+        access = self._existing_access() or self._access()
         if access.running_node is not None:
             return False
         access.candidacy.ask_for(lambda one: ability in one.abilities, timeout_seconds)
@@ -314,10 +314,10 @@ class OpenedNode(NodeMethods):
     def on_type_registered(self) -> None:
         """Record that this process has registered a new type. If the process that runs the node lacks the type, it can
         then hand the node over to this process. For internal use."""
-        if access := self._made_access():
+        if access := self._existing_access():
             access.candidacy.update()
 
-    def _made_access(self) -> _NodeAccess | None:
+    def _existing_access(self) -> _NodeAccess | None:
         return cast("_NodeAccess | None", self._slots.made())
 
     def _access(self) -> _NodeAccess:

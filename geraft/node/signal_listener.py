@@ -17,7 +17,7 @@ from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped, NothingHappened
 from geraft.node.receiver_check import ReceiverCheck
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.reports.standing_signals import STATE_SIGNALS, StandingSignal
+from geraft.runtime.reports.retained_signals import STATE_SIGNALS, RetainedSignal
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_generation, native_lock
 from geraft.threads.queues import CooperativeLock
@@ -64,7 +64,7 @@ class SignalListener:
         self._lock = native_lock()
         self._is_listening = False
         self._calling = CooperativeLock()
-        self._last_signals: dict[Signal, StandingSignal] = {}
+        self._last_signals: dict[Signal, RetainedSignal] = {}
         """The last signal of each kind in STATE_SIGNALS."""
         self._last_error = ""
         for signal in SHARED_SIGNALS.values():
@@ -85,10 +85,10 @@ class SignalListener:
     def _send_last_signal(self, signal: Signal) -> None:
         """Send the last signal of this kind to the receivers that have not got it."""
         with self._calling:
-            standing = self._last_signals.get(signal)
-            if standing is not None:
-                for receiver in filter(standing.take_turn, signal.receivers_for(self._node)):
-                    self._call(signal, receiver, standing.fields)
+            retained = self._last_signals.get(signal)
+            if retained is not None:
+                for receiver in filter(retained.mark_delivered, signal.receivers_for(self._node)):
+                    self._call(signal, receiver, retained.fields)
 
     def _start_if_wanted(self) -> None:
         """Start listening if there is any receiver. Called on any thread; does not block."""
@@ -149,10 +149,10 @@ class SignalListener:
                 fields["error"] = GeraftError(fields["error"])
             is_muted = signal._was_muted_at(one.monotonic_seconds) if one.monotonic_seconds else signal.is_muted
             if signal in STATE_SIGNALS:
-                standing = StandingSignal(signal, fields)
+                retained = RetainedSignal(signal, fields)
                 if is_muted:
-                    standing.skip_present_receivers()
-                self._last_signals[signal] = standing
+                    retained.skip_present_receivers()
+                self._last_signals[signal] = retained
                 self._send_last_signal(signal)
                 continue
             if is_muted:

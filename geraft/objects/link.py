@@ -498,7 +498,7 @@ class RemoteCommand(CommandCall[P, R]):
     def __repr__(self) -> str:
         return f"<{self._method.attribute} of {self._link.reached}>"
 
-    def _as_known(self, call: bytes, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
+    def _pack_supported(self, call: bytes, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Return the call in a version that the cluster can run now. Raises Refused if there is none."""
         if self._sealed in self._known:
             return call
@@ -519,7 +519,7 @@ class RemoteCommand(CommandCall[P, R]):
         arguments = args if len(args) == method.positional and not kwargs else method.bind(args, kwargs)
         call = pack_call(self._sealed, method, arguments)
         if self._sealed not in self._known:
-            call = self._as_known(call, args, kwargs)
+            call = self._pack_supported(call, args, kwargs)
         self._send_waiting_writes()
         result: R = self._apply_recorded(call) if is_in_request() else read_answer(self._apply(call))
         return result
@@ -533,7 +533,7 @@ class RemoteCommand(CommandCall[P, R]):
 
     def commit(self, *args: P.args, **kwargs: P.kwargs) -> int:
         self._send_waiting_writes()
-        commit, call = self._link.commit, self._as_known(self._pack(args, kwargs), args, kwargs)
+        commit, call = self._link.commit, self._pack_supported(self._pack(args, kwargs), args, kwargs)
         index: int = record_write(partial(commit, call), self._counts()) if is_in_request() else commit(call)
         return index
 
@@ -541,7 +541,7 @@ class RemoteCommand(CommandCall[P, R]):
         packed = [self._pack_one(place, one) for place, one in enumerate(calls)]
         if not packed:
             return []
-        packed = [(self._as_known(*one), *one[1:]) for one in packed]
+        packed = [(self._pack_supported(*one), *one[1:]) for one in packed]
         self._send_waiting_writes()
         return all_or_raise(self._apply_recorded(pack_batch([call for call, *_ in packed]), is_batch=True))
 
@@ -562,7 +562,7 @@ class RemoteCommand(CommandCall[P, R]):
         call = self._pack(args, kwargs)
         self._send_waiting_writes()
         recorded = RecordedWrite(self._counts()) if is_in_request() else None
-        return self._link.send(self.__name__, call, partial(self._as_known, call, args, kwargs), recorded)
+        return self._link.send(self.__name__, call, partial(self._pack_supported, call, args, kwargs), recorded)
 
 
 class RemoteQuery(QueryCall[P, R]):

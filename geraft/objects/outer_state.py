@@ -74,7 +74,7 @@ _by_class: WeakKeyDictionary[type, tuple[list[Variable], dict[Variable, FirstDic
 see no change."""
 
 
-class _Seen(NamedTuple):
+class _Fingerprint(NamedTuple):
     shape: tuple[int, int]
     size_bytes: int
     checksum: int
@@ -104,7 +104,7 @@ class OuterState:
         self._assigned_attributes: set[str] = set()
         self._assigned_globals: set[str] = set()
         self._seen_owners: set[str] = set()
-        self._seen: dict[Variable, _Seen] = {}
+        self._seen: dict[Variable, _Fingerprint] = {}
         self._is_in_batch = False
         self.changed, self._first_dicts, self._set_ups = _by_class.setdefault(kind, ([], {}, {}))
 
@@ -145,7 +145,7 @@ class OuterState:
             if is_skipped or variable in self.changed:
                 continue
             content = self._content_of(value)
-            now = self._seen[variable] = _Seen(shape, len(content), crc32(content), value)
+            now = self._seen[variable] = _Fingerprint(shape, len(content), crc32(content), value)
             if before is None:  # a new global variable or class may be defined below geraft.open
                 is_changed = content != NO_DATA and variable.is_of_class and variable.owner in known_owners
             else:

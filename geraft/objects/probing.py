@@ -28,12 +28,12 @@ SET_SIZES = (*(1 << power for power in range(5, 17, 2)), *(1 << power for power 
 """The sizes that the hash tables of Python's dicts and sets go through while they grow."""
 
 _WORD = 2**64
-_FORESEEN = frozenset({int, float, bool, Decimal, UUID})
+_PREDICTABLE_TYPES = frozenset({int, float, bool, Decimal, UUID})
 
 
 def is_slow(keys: Iterable[Any], sizes: Sequence[int]) -> bool:
     """Return whether adding the keys to a table that grows through these sizes takes far longer than usual."""
-    hashes = [hash(key) for key in keys if _is_foreseen(key)]
+    hashes = [hash(key) for key in keys if _has_predictable_hash(key)]
     count = len(hashes)
     if count <= UNCHECKED_KEYS_MAX or max(hashes) - min(hashes) < count * 3 // 2:
         return False  # consecutive numbers: each has a slot of its own
@@ -45,9 +45,9 @@ def is_slow(keys: Iterable[Any], sizes: Sequence[int]) -> bool:
     return False
 
 
-def _is_foreseen(key: Any) -> bool:
+def _has_predictable_hash(key: Any) -> bool:
     kind = type(key)
-    return kind in _FORESEEN or (kind in (tuple, frozenset) and all(map(_is_foreseen, key)))
+    return kind in _PREDICTABLE_TYPES or (kind in (tuple, frozenset) and all(map(_has_predictable_hash, key)))
 
 
 def _takes_long(hashes: Sequence[int], size: int) -> bool:

@@ -410,12 +410,12 @@ def _suggest_method(kind: type[Any], attribute: str) -> list[str]:
     )
 
 
-def _repr_of_stand_in(self: Any) -> str:
+def _repr_of_proxy(self: Any) -> str:
     return f"<{type(self).__name__} of {self._geraft_link_or_none().reached}>"
 
 
 STAND_IN_METHODS: dict[str, Any] = {
-    "__repr__": _repr_of_stand_in,
+    "__repr__": _repr_of_proxy,
     "__str__": object.__str__,
     "__eq__": object.__eq__,
     "__hash__": object.__hash__,

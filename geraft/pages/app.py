@@ -243,7 +243,7 @@ class DatabasesApp(TimedAppAdapter):
         """Let snapshots refer to the files while the cluster is large enough."""
         self._count_voters = count_voters
 
-    def look_after_files(self, *, reserve_bytes: int, log_bytes: float) -> FileNeeds:
+    def maintain_files(self, *, reserve_bytes: int, log_bytes: float) -> FileNeeds:
         """Look for damage, and free space. Raises PagesDamaged and StorageFailed.
 
         reserve_bytes: Config.disk_reserve_bytes.
@@ -549,9 +549,9 @@ class DatabasesApp(TimedAppAdapter):
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
         self.copied_index = snapshot_index
-        return self._covering(self._copy_state(snapshot_index))
+        return self._noting_covered_bytes(self._copy_state(snapshot_index))
 
-    def _covering(self, store_copy: Callable[[], None]) -> Callable[[], None]:
+    def _noting_covered_bytes(self, store_copy: Callable[[], None]) -> Callable[[], None]:
         """Return a function that stores the copy, and then notes which commands the measured structures include."""
         command_bytes = self._command_bytes
 
@@ -652,7 +652,7 @@ class DatabasesApp(TimedAppAdapter):
         state = encode_state(self._databases)
         pending = self.kept_snapshots.begin_reference(self._versions())
         make_structures = self.begin_unrecorded_chunks()
-        return self._covering(
+        return self._noting_covered_bytes(
             lambda: self.kept_snapshots.save_checkpoint(save, pending, encode_start(state, make_structures()))
         )
 

@@ -78,7 +78,7 @@ class Checkpoints:
 
     def look(self) -> None:
         """Delete a checkpoint that is useless or in the way, and begin a new one if it is due. Call this once a
-        second, after DatabasesApp.look_after_files."""
+        second, after DatabasesApp.maintain_files."""
         snapshots = self._node.snapshots
         if snapshots.is_storing:
             return

@@ -94,7 +94,7 @@ class PageStores:
     def lose(self, name: str, reason: str) -> PagesDamaged:
         """Stop using a store whose root is wrong, also after a restart. Return the error to raise."""
         prefix = store_prefix(self.path, name)
-        _show_nothing(prefix)
+        _publish_empty_root(prefix)
         del self.stores[name]
         self.lost[name] = damage_error(root_path(prefix), reason)
         return self.lost[name]
@@ -235,7 +235,7 @@ class PageStores:
         for store in stores.values():
             store.publish()
         for name in {found.name for found in self.find_files()} - stores.keys():
-            _show_nothing(store_prefix(self.path, name))
+            _publish_empty_root(store_prefix(self.path, name))
         self.stores = stores
         self.delete_unused()
 
@@ -244,7 +244,7 @@ def _names_with_pages(snapshot: DecodedSnapshot) -> set[str]:
     return {name for name, state in snapshot.databases.items() if state.head.version or state.staged_count}
 
 
-def _show_nothing(prefix: str) -> None:
+def _publish_empty_root(prefix: str) -> None:
     """Give a database an empty root. Its readers then wait until the node has made the database again."""
     with storage_errors(root_path(prefix)):
         wait_for_disk(RootFile(prefix).write, RootRecord(new_lineage(), EMPTY_ROOT))

@@ -66,7 +66,7 @@ class FileCare:
                 self._checkpoints.discard()
             return  # the state is about to be replaced
         try:
-            needs = self._app.look_after_files(
+            needs = self._app.maintain_files(
                 reserve_bytes=node.disk_reserve_bytes(), log_bytes=node.snapshots.kept_log_bytes
             )
         except StorageError as error:

@@ -34,7 +34,7 @@ from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.replay import replay_log
 from geraft.runtime.startup.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.startup.shared_runtime import SharedRuntime
-from geraft.runtime.startup.standing_watch import StandingWatch
+from geraft.runtime.startup.store_validator import StoreValidator
 from geraft.runtime.startup.vote_deferral import VoteDeferral
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.newcomer_mark import DeferralMark, LearnerMark, NewcomerMark, SupersededMark
@@ -120,7 +120,7 @@ class NodeRuntime:
         self.report = StatusReporter(parts, life, spec.label, spec.bootstrap, spec.cluster_name)
         self.tuner = SettingsTuner(config, parts.tune, spec.label)
         self._admission = ClusterJoin(spec, parts, life, self._seeds)
-        self._standing = StandingWatch(spec, parts, self.report.run_id, self._seeds)
+        self._store_validator = StoreValidator(spec, parts, self.report.run_id, self._seeds)
         self.on_outdated: Callable[[StoreOutdated], None] = self.failed
         """Called on the hub if the running node finds its store outdated, and can join again without it."""
         self.will_last: Callable[[], bool] = return_true
@@ -179,7 +179,7 @@ class NodeRuntime:
         hub.call(parts.commit_record.save_applied, parts.raft, parts.identity, timeout_seconds=start.left())
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
-        self._check_standing(start)
+        self._validate_store(start)
         if parts.storage.socket_path:
             self.transport.listen_unix(parts.storage.socket_path)
         start.left()
@@ -193,13 +193,13 @@ class NodeRuntime:
         if self.spec.bootstrap is None:
             hub.spawn(admission.complete_membership, self._mark, self._deferral)
 
-    def _check_standing(self, start: StartDeadline) -> None:
+    def _validate_store(self, start: StartDeadline) -> None:
         """Ask the other servers whether the node may run. Raises BootstrapRefused and StoreOutdated."""
         parts = self.parts
         try:
-            self._standing.check(self.spec.advertise)
+            self._store_validator.check(self.spec.advertise)
         except BootstrapRefused:
-            if self._standing.is_superseded:  # a later start may find the server with the newer data stopped
+            if self._store_validator.is_superseded:  # a later start may find the server with the newer data stopped
                 mark = SupersededMark(parts.storage, parts.identity, parts.raft.log.last_entry.index)
                 parts.log_writer.run(mark.set, start.left(), start.too_long("marking the log store"))
             raise
@@ -216,7 +216,7 @@ class NodeRuntime:
         spec, parts, admission = self.spec, self.parts, self._admission
         writer, too_long = parts.log_writer, start.too_long("preparing the log store")
         self._check_listen((spec.bootstrap or {}).get(spec.id, "") if found.took_no_part else "")
-        self._standing.check_name(found, start.deadline)
+        self._store_validator.check_name(found, start.deadline)
         joined_id = admission.cluster_to_join(found, start.deadline) if spec.join else ""
         state: StoredState = writer.run(
             partial(prepare_store, spec, parts.storage, found, joined_id), start.left(), too_long
@@ -224,7 +224,7 @@ class NodeRuntime:
         assert state.identity is not None
         superseded_mark = SupersededMark(parts.storage, state.identity, state.last_entry.index)
         writer.run(superseded_mark.refuse_if_set, start.left(), too_long)
-        parts.entry.is_undecided = is_undecided(spec, state)
+        parts.join_state.is_undecided = is_undecided(spec, state)
         admission.has_earlier_log = found.last_entry.index > 0
         self._mark = NewcomerMark(parts.storage, state.identity.store_id)
         if admission.must_request_admission:
@@ -249,7 +249,7 @@ class NodeRuntime:
         spec, admission = self.spec, self._admission
         moved = self._moved = MovedMembers(spec, state)
         if moved.is_whole_cluster and state.identity is not None:
-            self._standing.check_cluster_at(moved.addresses, state.identity.cluster_id)
+            self._store_validator.check_cluster_at(moved.addresses, state.identity.cluster_id)
         admission.other_addresses = moved.addresses
         if moved.own_address and not spec.advertise:
             self.spec = replace(spec, advertise=moved.own_address)
@@ -369,9 +369,9 @@ class NodeRuntime:
         self.transport.set_peers(self.parts.raft.peers.addresses)
         self.hub.spawn(self._admission.complete_membership, self._mark, self._deferral)
 
-    def _watch_standing(self) -> None:
+    def _watch_store(self) -> None:
         """End the node once other servers show that it must not run. Runs in its own greenlet."""
-        error = self._standing.wait_for_objection(self.spec.advertise)
+        error = self._store_validator.wait_for_store_error(self.spec.advertise)
         if isinstance(error, StoreOutdated) and error.can_rejoin:
             self.on_outdated(error)
         elif error is not None:
@@ -386,7 +386,7 @@ class NodeRuntime:
             return [spec.dial.get(each, each) for each in (*listed, *spec.join, *parts.raft.peers.addresses.values())]
 
         if error := wait_for_loopback_error(self.life.address, members):
-            parts.entry.loopback_error = error
+            parts.join_state.loopback_error = error
             if shared is None or not shared.has_logged_loopback:
                 log.warning("%s: %s", spec.label, error)
             if shared is not None:
@@ -426,7 +426,7 @@ class NodeRuntime:
         if self.spec.bootstrap is not None:
             entry = ListedEntry(self.spec, parts, self._mark, self._seeds(), self._set_addresses)
             workers.append(partial(self._enter, entry))
-        workers.append(self._watch_standing)
+        workers.append(self._watch_store)
         has_own_server = self._hosted_handler is None if self._shared is None else self._shared.has_own_server
         if has_own_server:  # otherwise the user's program has chosen where its server listens
             workers.append(self._watch_loopback)

@@ -14,7 +14,7 @@ from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core import admission
 from geraft.core.entries import EntryId
-from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited, RivalMet
+from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited, RivalLeaderSeen
 from geraft.core.membership import PeerRefusal
 from geraft.core.messages import (
     AppendEntriesReply,
@@ -26,7 +26,7 @@ from geraft.core.messages import (
     RequestVoteReply,
 )
 from geraft.core.snapshots import Snapshot
-from geraft.core.standing import committed_configuration_index
+from geraft.core.store_validation import committed_configuration_index
 from geraft.errors import GeraftError, NoLeader, StorageError
 from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.names import printable
@@ -101,7 +101,7 @@ class NodeServices(Services):
 
     @property
     def is_undecided(self) -> bool:
-        return self._parts.entry.is_undecided
+        return self._parts.join_state.is_undecided
 
     @property
     def node_id(self) -> str:
@@ -150,7 +150,7 @@ class NodeServices(Services):
             leaderless_seconds=self._parts.raft_signals.leaderless_seconds(),
             undecided=is_undecided,
             commit_index=max(self._parts.raft.commit_index, self._parts.raft.history.earlier_commit_index),
-            seeks_partner=self._parts.entry.seeks_partner and not self._parts.raft.process.is_leaving,
+            seeks_partner=self._parts.join_state.seeks_partner and not self._parts.raft.process.is_leaving,
             term_marks=map(encode_term_mark, marks if leads else ()),
             listed=[pb.Member(id=id, address=address) for id, address in (self._spec.bootstrap or {}).items()],
         )
@@ -167,10 +167,10 @@ class NodeServices(Services):
         raft = self._parts.raft
         return admission.refusal_of(raft, self.birth, header.sender, header.sender_store, header.birth, contact)
 
-    def meet_rival(self, header: pb.Header) -> None:
+    def note_rival_leader(self, header: pb.Header) -> None:
         # Without credentials, the other cluster may be that of any program which has used this address.
         if self._spec.tls is not None and not self._spec.has_other_name(header.sender_store):
-            self._parts.events.put(RivalMet(leader=header.sender))
+            self._parts.events.put(RivalLeaderSeen(leader=header.sender))
 
     def store_of(self, id: str) -> str:
         return self._parts.raft.peers.store_ids.get(id, "")
@@ -186,7 +186,7 @@ class NodeServices(Services):
         report = self._report
         # A replaced store may request votes, but does not answer for its member.
         if type(message) is not RequestVote or not self._parts.raft.refusal_of(message.sender, message.sender_store):
-            report.heard(message.sender)
+            report.record_contact(message.sender)
         # A reply shows that the peer accepts this node's messages; a request does not.
         if report.refusals and isinstance(message, REPLIES):
             report.refusals.pop(message.sender, None)
@@ -197,7 +197,7 @@ class NodeServices(Services):
             events.message_arrived(message)
 
     def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
-        self._report.heard(note.sender)
+        self._report.record_contact(note.sender)
         self._parts.events.put(note)
 
     def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:

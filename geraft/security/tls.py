@@ -107,7 +107,7 @@ class TlsCredentials:
         Raises AccessDenied if this process's certificate has expired. Otherwise the server would close the connection
         without giving a reason.
         """
-        if self._shown_until < time.time():
+        if self._certificate_expires_at < time.time():
             raise AccessDenied(
                 "the certificate of this process has expired: create a new one with `geraft certs`."
                 " `geraft certs show` lists the expiry dates"
@@ -115,7 +115,7 @@ class TlsCredentials:
         return self._dialling
 
     @cached_property
-    def _shown_until(self) -> float:
+    def _certificate_expires_at(self) -> float:
         """Expiry of this process's certificate, in seconds since 1970; infinity without one."""
         if not self.certificate:
             return math.inf

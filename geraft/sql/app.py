@@ -91,7 +91,7 @@ class _SqlExtension(NodeExtension):
         self._app = app
 
     def on_stuck(self, index: int) -> str:
-        return self._app._way_out(index)
+        return self._app._omit_instructions_for(index)
 
     def before_fetch(self, size_bytes: int, chunks: Iterator[bytes]) -> tuple[FetchNeed, Iterator[bytes]]:
         return room_to_install(size_bytes, self._app.path), chunks
@@ -290,7 +290,7 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
     def _geraft_extension(self, outer: object) -> NodeExtension:
         return _SqlExtension(self)
 
-    def _way_out(self, index: int) -> str:
+    def _omit_instructions_for(self, index: int) -> str:
         begun_index, request = self._newest
         return omit_instructions(index, request) if index == begun_index else ""
 

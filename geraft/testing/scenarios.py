@@ -4,7 +4,7 @@ A file is a sequence of blocks, separated by blank lines. A block holds comment 
 `----` and the output of the commands. `replay` carries out the commands on real Raft servers, in virtual time, over a
 network that the scenario controls completely, and returns the text with the present output. A test compares the two
 texts, or rewrites the file. After every step the invariants of core/invariants.py are checked. Commands are the methods
-`do_*` of Story.
+`do_*` of ScenarioRunner.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ def replay(text: str) -> str:
 
     Raises ScenarioError, and InvariantBroken if the servers violate an invariant of Raft.
     """
-    story = Story()
+    story = ScenarioRunner()
     blocks = parse(text)
     for block in blocks:
         block.output = story.run_block(block.commands)
@@ -166,7 +166,7 @@ class InFlight:
         return self.sender, self.receiver
 
 
-class Story:
+class ScenarioRunner:
     """The interpreter of a scenario: a cluster, and the commands that act on it. Servers are called 1, 2, 3, ..."""
 
     def __init__(self) -> None:

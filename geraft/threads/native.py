@@ -157,7 +157,7 @@ def own_threads() -> dict[int, int]:
 NO_THREADS_AT_EXIT = sys.version_info[:2] == (3, 12)
 """Whether this Python refuses to start threads in atexit handlers. Early 3.12 releases refuse even before the first
 handler runs."""
-_starts_none = False
+_refuses_threads = False
 
 
 def is_exiting() -> bool:
@@ -170,13 +170,13 @@ def interpreter_is_ending() -> bool:
 
     Python releases differ in when that begins, so this starts a thread to find out.
     """
-    global _starts_none
-    if not _starts_none and getattr(threading, "_SHUTTING_DOWN", True):
+    global _refuses_threads
+    if not _refuses_threads and getattr(threading, "_SHUTTING_DOWN", True):
         try:
             _start_new_thread(int, ())
         except RuntimeError:
-            _starts_none = True
-    return _starts_none
+            _refuses_threads = True
+    return _refuses_threads
 
 
 RESERVE_THREADS = 4

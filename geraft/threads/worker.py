@@ -150,7 +150,7 @@ class WorkerThread:
         yield_timer = self._yield_timer = YieldTimer()
         while True:
             try:
-                if self._done(queue.get()):
+                if self._process_or_drop(queue.get()):
                     break
                 if queue.empty():
                     self.before_wait()
@@ -172,7 +172,7 @@ class WorkerThread:
         yield_timer = self._yield_timer = YieldTimer()
         try:
             while (item := self.take_more()) is not None:
-                if not self._ended and self._done(item):
+                if not self._ended and self._process_or_drop(item):
                     self._finish()
                 if queue.should_yield:
                     break
@@ -182,7 +182,7 @@ class WorkerThread:
         finally:
             self._thread = None  # the thread also runs other workers
 
-    def _done(self, item: Any) -> bool:
+    def _process_or_drop(self, item: Any) -> bool:
         """Process one item, or drop it if the worker has crashed. Returns whether it was the last item."""
         if self._crashed:
             self.drop(item)

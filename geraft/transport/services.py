@@ -54,7 +54,7 @@ class Services(Protocol):
     def admit(self, header: pb.Header, contact: Contact) -> PeerRefusal | None:
         """Return why the contact with this header is rejected; None if it is accepted."""
 
-    def meet_rival(self, header: pb.Header) -> None:
+    def note_rival_leader(self, header: pb.Header) -> None:
         """Note that the leader of another cluster has tried to connect to this node under its name."""
 
     def store_of(self, id: str) -> str:

@@ -116,7 +116,7 @@ class Transport:
         )
         self._unary = FramedUnaryService(self.handlers.calls, self.handlers.unary_methods(), self._mode)
         self._frames: FramedPeerService | None = None
-        self._neighbours: FrameRouter | None = None
+        self._unix_router: FrameRouter | None = None
         self._server: RaftServer | HostedServer | GroupServer
         if multiplexer is not None:
             self.health = NodeHealth(multiplexer.health, f"{SERVICE}/{services.group}")
@@ -142,7 +142,7 @@ class Transport:
                 hub,
                 {pb.ITEM_KIND_HELLO_REQ: members.serve, **for_callers},
             )
-            self._neighbours = FrameRouter(
+            self._unix_router = FrameRouter(
                 hub, {pb.ITEM_KIND_DIRECT_HELLO_REQ: DirectReadService(services).serve, **for_callers}
             )
             self._server = RaftServer(
@@ -169,10 +169,10 @@ class Transport:
     def listen_unix(self, path: str) -> None:
         """Also listen on a Unix socket at this path, for processes of the same user. Call this after `start`. Has no
         effect unless the node has its own port."""
-        if self._neighbours is None or not isinstance(self._server, RaftServer):
+        if self._unix_router is None or not isinstance(self._server, RaftServer):
             return
         try:
-            self._server.listen_unix(path, self._neighbours.serve)
+            self._server.listen_unix(path, self._unix_router.serve)
         except OSError as error:
             log.info("local processes connect over the port, as there can be no socket at %s: %s", path, error)
 

@@ -45,13 +45,13 @@ def address() -> Iterator[str]:
 @pytest.fixture
 def served(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """The concurrency limit and the context of the last backup on the node."""
-    last, in_place = Mock(), SnapshotRpcs._in_place
+    last, in_place = Mock(), SnapshotRpcs._with_slot
 
     def record(rpcs: SnapshotRpcs, limit: Any, requests: Any, context: Any, pieces: Any) -> Iterator[bytes]:
         last.limit, last.context = limit, context
         return in_place(rpcs, limit, requests, context, pieces)
 
-    monkeypatch.setattr(SnapshotRpcs, "_in_place", record)
+    monkeypatch.setattr(SnapshotRpcs, "_with_slot", record)
     return last
 
 

@@ -50,7 +50,7 @@ MUTATIONS = (
     Mutation(
         "a leader outside the configuration is never followed",
         "raft.py",
-        "            return not (has_leader and election.hears_leader(self))",
+        "            return not (has_leader and election.is_leader_alive(self))",
         "            return False",
         ("test_rule_02_leader_outside_the_configuration_is_followed_only_without_another_leader",),
     ),

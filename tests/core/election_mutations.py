@@ -64,7 +64,7 @@ MUTATIONS = (
     Mutation(
         "a leader without a quorum does not step down",
         "replication.py",
-        "    if not hears_quorum(raft, leader):",
+        "    if not has_active_quorum(raft, leader):",
         "    if False:",
         ("test_rule_09_leader_without_its_quorum_steps_down",),
     ),
@@ -78,7 +78,7 @@ MUTATIONS = (
     Mutation(
         "a vote is granted while a leader lives",
         "election.py",
-        "    if request.term < raft.term or (hears_leader(raft) and not forced):",
+        "    if request.term < raft.term or (is_leader_alive(raft) and not forced):",
         "    if request.term < raft.term:",
         (
             "test_rule_09_leader_refuses_votes",
@@ -104,7 +104,7 @@ MUTATIONS = (
     Mutation(
         "appends and heartbeats do not delay our campaign",
         "parts/elections.py",
-        "        self.detector.heard(now_seconds)\n",
+        "        self.detector.record_message(now_seconds)\n",
         "",
         (
             "test_rule_09_appends_heartbeats_and_granted_votes_delay_a_campaign",

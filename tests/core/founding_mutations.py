@@ -22,9 +22,9 @@ MUTATIONS = (
     Mutation(
         "a follower counts as confirmed before it knows what to catch up with",
         "replication.py",
-        "    raft.standing.heartbeat_term = request.term ",
-        "    raft.standing.is_counted = raft.standing.is_counted or acknowledged is not None\n"
-        "    raft.standing.heartbeat_term = request.term ",
+        "    raft.store_membership.heartbeat_term = request.term ",
+        "    raft.store_membership.is_counted = raft.store_membership.is_counted or acknowledged is not None\n"
+        "    raft.store_membership.heartbeat_term = request.term ",
         ("test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_known",),
     ),
     Mutation(
@@ -37,7 +37,7 @@ MUTATIONS = (
     Mutation(
         "a late heartbeat withdraws the confirmation of a promoted store",
         "replication.py",
-        "raft.standing.is_counted or not lacks_demotion",
+        "raft.store_membership.is_counted or not lacks_demotion",
         "not lacks_demotion",
         ("test_rule_21_heartbeat_from_before_a_promotion_leaves_the_store_confirmed",),
     ),
@@ -45,7 +45,7 @@ MUTATIONS = (
         "a leader counts as confirmed before it knows what to catch up with",
         "roles.py",
         "    raft.change_role(Role.LEADER)\n",
-        "    raft.standing.is_counted = True\n    raft.change_role(Role.LEADER)\n",
+        "    raft.store_membership.is_counted = True\n    raft.change_role(Role.LEADER)\n",
         ("test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_known",),
     ),
     Mutation(
@@ -107,7 +107,7 @@ MUTATIONS = (
     Mutation(
         "a member that answers is replaced",
         "membership_changes.py",
-        " and replaces in replication.recently_heard(raft, leader):",
+        " and replaces in replication.recently_active(raft, leader):",
         " and False:",
         ("test_rule_21_member_that_answers_is_not_replaced",),
     ),
@@ -128,21 +128,21 @@ MUTATIONS = (
     Mutation(
         "a newcomer votes as a lost server",
         "election.py",
-        "    if raft.standing.is_newcomer and not raft.was_member:",
+        "    if raft.store_membership.is_newcomer and not raft.was_member:",
         "    if False:",
         ("test_rule_21_newcomer_does_not_vote_before_its_admission",),
     ),
     Mutation(
         "a newcomer mistakes a member without a store id for itself",
         "state.py",
-        "(self.store_id,) if self.standing.is_newcomer else ",
+        "(self.store_id,) if self.store_membership.is_newcomer else ",
         "",
         ("test_rule_21_newcomer_does_not_take_a_learner_without_a_store_id_for_itself",),
     ),
     Mutation(
         "early configurations refuse the leader of a newcomer",
         "state.py",
-        "        if refusal is not None and self.standing.is_newcomer and not self.was_member:",
+        "        if refusal is not None and self.store_membership.is_newcomer and not self.was_member:",
         "        if False:",
         ("test_rule_21_newcomer_follows_a_leader_that_has_replaced_a_member_of_its_first_entries",),
     ),
@@ -170,7 +170,7 @@ MUTATIONS = (
     Mutation(
         "a newcomer takes a configuration of founders for its admission",
         "state.py",
-        "        is_skipping = self.standing.is_newcomer",
+        "        is_skipping = self.store_membership.is_newcomer",
         "        is_skipping = False",
         ("test_rule_21_founder_that_is_admitted_again_does_not_take_the_first_entry_for_its_admission",),
     ),
@@ -282,7 +282,7 @@ MUTATIONS = (
     Mutation(
         "the only voter never leads again after a rival",
         "state.py",
-        " and self.now < self.standing.rival_until_seconds",
+        " and self.now < self.store_membership.rival_until_seconds",
         "",
         ("test_rule_21_only_voter_does_not_lead_for_a_while_after_it_has_met_a_rival",),
     ),

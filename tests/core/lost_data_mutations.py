@@ -133,7 +133,7 @@ MUTATIONS = (
     Mutation(
         "a voter with lost data is demoted without a quorum",
         "membership_changes.py",
-        "    if not lossy or not is_quorum(replication.recently_heard(raft, leader), configuration.quorum_groups):",
+        "    if not lossy or not is_quorum(replication.recently_active(raft, leader), configuration.quorum_groups):",
         "    if not lossy:",
         ("test_rule_14_voter_with_lost_data_is_not_demoted_without_a_quorum",),
     ),

@@ -172,15 +172,15 @@ MUTATIONS = (
     Mutation(
         "a removed server can never return",
         "state.py",
-        "        return self.standing.removed_at >= self.log.configuration_index > 0",
-        "        return self.standing.removed_at > 0",
+        "        return self.store_membership.removed_at >= self.log.configuration_index > 0",
+        "        return self.store_membership.removed_at > 0",
         ("test_rule_07_removed_server_stops_campaigning",),
     ),
     Mutation(
         "an older configuration without us removes us too",
         "state.py",
-        "        if index > self.standing.removed_at and index >= self.log.configuration_index > 0:",
-        "        if index > self.standing.removed_at:",
+        "        if index > self.store_membership.removed_at and index >= self.log.configuration_index > 0:",
+        "        if index > self.store_membership.removed_at:",
         ("test_rule_07_older_configuration_without_us_is_ignored",),
     ),
     Mutation(

@@ -293,7 +293,7 @@ MUTATIONS = (
     Mutation(
         "a follower confirms before its store is checked",
         "reads.py",
-        "raft.standing.heartbeat_term != term or ",
+        "raft.store_membership.heartbeat_term != term or ",
         "",
         ("test_rule_23_follower_confirms_only_after_a_heartbeat_has_checked_its_store",),
     ),

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
 
 CORE_NAMES = {"raft", "_raft"}
-CORE_TYPES = re.compile(r"\b(Raft|RaftState|Watched|Leadership|FollowerProgress)\b")
+CORE_TYPES = re.compile(r"\b(Raft|RaftState|CheckedRaft|Leadership|FollowerProgress)\b")
 
 QUERY_METHODS = {
     *("copy", "encode", "get", "items", "keys", "values"),
@@ -33,10 +33,10 @@ QUERY_METHODS = {
 """Methods of the core's objects that change no state."""
 
 QUERY_FUNCTIONS = {
-    *("agreed_index", "describe_created", "hears_leader", "holds_acknowledged", "is_quorum", "is_settled"),
+    *("agreed_index", "describe_created", "is_leader_alive", "holds_acknowledged", "is_quorum", "is_settled"),
     *("answer_follower", "confirming_term", "has_matched", "held_until_seconds", "holds_lease", "read_index"),
     *("implied_heartbeat", "implied_heartbeat_reply", "is_idle", "quiescent_followers"),
-    *("committed_configuration_index", "has_minority_of", "has_moved", "objection_to", "refusal_of"),
+    *("committed_configuration_index", "has_minority_of", "has_moved", "find_store_problem", "refusal_of"),
 }
 """Functions of geraft.core that take the core or a part of it, and change no state."""
 
@@ -176,7 +176,7 @@ class Handler:
     "statement",
     [
         "raft.term = 1",
-        "parts.raft.standing.is_newcomer = True",
+        "parts.raft.store_membership.is_newcomer = True",
         "self._core.commit_index += 1",
         "first, raft.leader_id = 1, ''",
         "del raft.peers.store_ids['2']",

@@ -22,7 +22,7 @@ def hear(detector: FailureDetector, *intervals: float) -> float:
     now = detector.heard_at_seconds
     for interval in intervals:
         now += interval
-        detector.heard(now)
+        detector.record_message(now)
     return now
 
 
@@ -78,9 +78,9 @@ def test_heartbeats_that_arrive_together_count_as_one() -> None:
     now = hear(detector, *[0.1] * 5)
     before = detector.suspect_after_seconds()
     for _ in range(1000):
-        detector.heard(now)
+        detector.record_message(now)
         now += 0.0001
-        detector.heard(now)
+        detector.record_message(now)
     assert detector.suspect_after_seconds() == before
     assert detector.heard_at_seconds == now
 
@@ -96,8 +96,8 @@ def test_own_pause_is_excluded_from_the_leaders_silence() -> None:
 def test_clock_that_stands_still_or_goes_back_adds_no_sample() -> None:
     detector = watch()
     now = hear(detector, 0.1)
-    detector.heard(now)
-    detector.heard(now - 5.0)
+    detector.record_message(now)
+    detector.record_message(now - 5.0)
     assert detector.heard_at_seconds == now
 
 

@@ -28,7 +28,7 @@ from geraft.core import admission
 from geraft.core.admission import Contact
 from geraft.core.effects import ChangeEnded, ChangeOutcome, Effect, Persist, Role, Send
 from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId, EntryKind
-from geraft.core.events import Born, ChangeMembership, NewcomerMarkChanged, Propose, RivalMet
+from geraft.core.events import ChangeMembership, NewcomerMarkChanged, Propose, RecordBirth, RivalLeaderSeen
 from geraft.core.founding import UNNAMED, Applicant, Enter, Request, Wait, next_move
 from geraft.core.membership import (
     AddServer,
@@ -43,18 +43,21 @@ from geraft.core.membership import (
     ReplaceMembers,
 )
 from geraft.core.messages import AppendEntries, Heartbeat, RequestVote, RequestVoteReply
-from geraft.core.parts.stores import RIVAL_SECONDS, StoreStanding
+from geraft.core.parts.stores import RIVAL_SECONDS, StoreMembership
 from geraft.core.raft import Raft
-from geraft.core.standing import Standing
+from geraft.core.store_validation import ServerReport
 
 
 def test_rule_21_heartbeat_before_the_first_append_leaves_the_log_to_catch_up_with() -> None:
     """A restarted voter has elected the leader, and would otherwise be ready with an empty state."""
     raft = make_raft([2, 2], Ballot(3))
     step(raft, heartbeat_with_acknowledged(NO_ENTRY))
-    assert (raft.standing.is_counted, raft.standing.catch_up_index > raft.log.last_entry.index) == (True, True)
+    assert (raft.store_membership.is_counted, raft.store_membership.catch_up_index > raft.log.last_entry.index) == (
+        True,
+        True,
+    )
     step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 1), batches=(), commit_index=1))
-    assert raft.standing.catch_up_index == 1
+    assert raft.store_membership.catch_up_index == 1
 
 
 def test_rule_21_voter_that_was_demoted_while_it_was_down_is_confirmed_only_with_the_demotion() -> None:
@@ -63,7 +66,7 @@ def test_rule_21_voter_that_was_demoted_while_it_was_down_is_confirmed_only_with
     last = raft.log.last_entry
     heartbeat = heartbeat_with_acknowledged(last, counted=False, commit_index=last.index)
     step(raft, heartbeat)
-    assert not raft.standing.is_counted
+    assert not raft.store_membership.is_counted
     demotion = EntryBatch(
         term=3,
         first_index=last.index + 1,
@@ -73,14 +76,14 @@ def test_rule_21_voter_that_was_demoted_while_it_was_down_is_confirmed_only_with
     )
     step(raft, from_peer(AppendEntries, term=3, prev=last, batches=(demotion,), commit_index=last.index + 1))
     step(raft, heartbeat)
-    assert (raft.standing.is_counted, raft.lost_data) == (True, True)
+    assert (raft.store_membership.is_counted, raft.lost_data) == (True, True)
 
 
 def test_rule_21_heartbeat_from_before_a_promotion_leaves_the_store_confirmed() -> None:
     raft = make_raft([2, 2], Ballot(3))
     for counted in (True, False):
         step(raft, heartbeat_with_acknowledged(raft.log.last_entry, counted=counted))
-        assert raft.standing.is_counted
+        assert raft.store_membership.is_counted
 
 
 @pytest.mark.parametrize("leads", [False, True])
@@ -89,7 +92,7 @@ def test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_kno
     raft = make_candidate([2, 2]) if leads else make_raft([2, 2], Ballot(3))
     seen: list[int] = []
 
-    class Watched(StoreStanding):
+    class Watched(StoreMembership):
         __slots__ = ()
 
         def __setattr__(self, name: str, value: object) -> None:
@@ -97,7 +100,7 @@ def test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_kno
             if self.is_counted:
                 seen.append(self.catch_up_index)
 
-    raft.standing.__class__ = Watched
+    raft.store_membership.__class__ = Watched
     if leads:
         step(raft, from_peer(RequestVoteReply, term=3, granted=True))
     else:
@@ -112,9 +115,9 @@ def applicant(id: str = "1", *, store_id: str = "new", has_secret: bool = True) 
     return Applicant(id=id, store_id=store_id, listed=LISTED, has_secret=has_secret)
 
 
-def standing(id: str, members: Configuration | None = None, **changes: Any) -> Standing:
+def server_report(id: str, members: Configuration | None = None, **changes: Any) -> ServerReport:
     """The answer of an undecided server; with members, that of a server whose cluster "old" has had an election."""
-    answer = Standing(
+    answer = ServerReport(
         cluster_id=applicant().list_id if members is None else "old",
         store_id=f"s{id}",
         is_undecided=members is None,
@@ -127,55 +130,59 @@ def standing(id: str, members: Configuration | None = None, **changes: Any) -> S
 
 
 def test_rule_21_founding_needs_every_listed_server_with_a_secret_and_else_a_majority() -> None:
-    two = {"2": standing("2")}
+    two = {"2": server_report("2")}
     assert isinstance(next_move(applicant(), two), Wait)
-    assert isinstance(next_move(applicant(), {**two, "3": standing("3", cluster_id="another list")}), Wait)
-    assert isinstance(next_move(applicant(), {**two, "3": standing("3")}), Enter)
+    assert isinstance(next_move(applicant(), {**two, "3": server_report("3", cluster_id="another list")}), Wait)
+    assert isinstance(next_move(applicant(), {**two, "3": server_report("3")}), Enter)
     assert isinstance(next_move(applicant(has_secret=False), {}), Wait)
     assert isinstance(next_move(applicant(has_secret=False), two), Enter)
 
 
 def test_rule_21_founding_with_a_secret_names_every_store() -> None:
-    others = {"2": standing("2"), "3": standing("3")}
+    others = {"2": server_report("2"), "3": server_report("3")}
     first, second = (next_move(applicant(store_id=store_id), others) for store_id in ("s1", "new"))
     assert isinstance(first, Enter) and isinstance(second, Enter)
     assert first.configuration == configuration("123")
     assert first.cluster_id != second.cluster_id
-    founder = standing("1", first.configuration, cluster_id=first.cluster_id, term=1)
+    founder = server_report("1", first.configuration, cluster_id=first.cluster_id, term=1)
     assert next_move(applicant("2", store_id="s2"), {"1": founder}) == first
 
 
 def test_rule_21_empty_majority_joins_the_cluster_of_a_listed_server() -> None:
     for has_secret in (False, True):
-        move = next_move(applicant(has_secret=has_secret), {"2": standing("2"), "3": standing("3", configuration("3"))})
+        move = next_move(
+            applicant(has_secret=has_secret), {"2": server_report("2"), "3": server_report("3", configuration("3"))}
+        )
         assert move == Request("old", AddServer(id="1", address="1.test:1", store_id="new", learner=True), "3")
 
 
 def test_rule_21_empty_majority_waits_while_a_member_that_it_has_seen_restarts() -> None:
     own = dataclasses.replace(applicant(has_secret=False), seen_decided=frozenset("3"))
-    assert isinstance(next_move(own, {"2": standing("2")}), Wait)
-    assert isinstance(next_move(own, {"2": standing("2"), "3": standing("3")}), Enter)
+    assert isinstance(next_move(own, {"2": server_report("2")}), Wait)
+    assert isinstance(next_move(own, {"2": server_report("2"), "3": server_report("3")}), Enter)
 
 
 def test_rule_21_server_joins_no_cluster_that_does_not_list_it() -> None:
     for listed in ({"3": "3.test:1"}, {**LISTED, "1": "elsewhere:1"}):
-        assert isinstance(next_move(applicant(), {"3": standing("3", configuration("3"), listed=listed)}), Wait)
+        assert isinstance(next_move(applicant(), {"3": server_report("3", configuration("3"), listed=listed)}), Wait)
 
 
 def test_rule_21_empty_server_never_enters_as_the_voter_that_it_replaces() -> None:
     unidentified = Configuration(voters=(Member("1", "1.test:1"), *configuration("23").voters))
     for members in (configuration("123"), unidentified):
-        move = next_move(applicant(), {"2": standing("2", members)})
+        move = next_move(applicant(), {"2": server_report("2", members)})
         assert move == Request("old", RemoveServer(id="1", replaced_by="new"), "2")
-    assert isinstance(next_move(applicant(has_secret=False), {"2": standing("2", configuration("123"))}), Wait)
-    outdated = {"2": standing("2", unidentified, term=3), "3": standing("3", configuration("123"))}
+    assert isinstance(next_move(applicant(has_secret=False), {"2": server_report("2", configuration("123"))}), Wait)
+    outdated = {"2": server_report("2", unidentified, term=3), "3": server_report("3", configuration("123"))}
     assert isinstance(next_move(applicant(has_secret=False), outdated), Wait)
 
 
 def test_rule_21_empty_server_is_a_first_voter_of_a_restored_cluster_only_before_any_election() -> None:
     unidentified = Configuration(voters=tuple(Member(id, address) for id, address in LISTED.items()))
-    restored = standing("2", unidentified, term=1, leader_id="")
-    assert next_move(applicant(), {"2": restored, "3": standing("3")}) == Enter("old", unidentified, is_first=False)
+    restored = server_report("2", unidentified, term=1, leader_id="")
+    assert next_move(applicant(), {"2": restored, "3": server_report("3")}) == Enter(
+        "old", unidentified, is_first=False
+    )
     assert isinstance(next_move(applicant(), {"2": restored}), Wait)
     assert isinstance(next_move(applicant(), {"2": restored, "3": dataclasses.replace(restored, term=2)}), Wait)
 
@@ -353,12 +360,12 @@ def replicate_all(raft: Raft, peers: str = "2345") -> None:
 
 def test_rule_21_leader_records_the_birth_once_the_configuration_in_force_is_committed() -> None:
     raft = make_leader(matched="")
-    step(raft, Born(birth=BIRTH))
+    step(raft, RecordBirth(birth=BIRTH))
     assert raft.configuration.birth is None
     replicate_all(raft)
-    write(raft, step(raft, Born(birth=BIRTH)))
+    write(raft, step(raft, RecordBirth(birth=BIRTH)))
     assert (raft.configuration, raft.configuration.birth) == (configuration(), BIRTH)
-    assert step(make_raft(), Born(birth=BIRTH)) == []
+    assert step(make_raft(), RecordBirth(birth=BIRTH)) == []
 
 
 @pytest.mark.parametrize(
@@ -385,7 +392,7 @@ def test_rule_21_birth_survives_each_step_of_a_membership_change(
 def test_rule_21_leader_records_the_birth_only_after_the_entry_that_determines_it_is_committed() -> None:
     raft = make_leader()
     write(raft, step(raft, Propose(token=1, commands=(b"level",))))
-    step(raft, Born(birth=BIRTH, index=raft.log.last_entry.index))
+    step(raft, RecordBirth(birth=BIRTH, index=raft.log.last_entry.index))
     assert raft.configuration.birth is None
     acknowledge(raft, raft.log.last_entry.index)
     assert raft.configuration.birth == BIRTH
@@ -398,7 +405,7 @@ def test_rule_21_birth_survives_the_record_of_a_store_id() -> None:
 
 
 def test_rule_21_only_voter_does_not_lead_for_a_while_after_it_has_met_a_rival() -> None:
-    for contact in (RivalMet(leader="2"), from_peer(Heartbeat, term=9, commit_index=0, round=1)):
+    for contact in (RivalLeaderSeen(leader="2"), from_peer(Heartbeat, term=9, commit_index=0, round=1)):
         raft = only_voter(needs_exclusive_lease=False)
         step(raft, contact)
         write(raft, pass_time(raft, RIVAL_SECONDS - 0.1))
@@ -424,13 +431,13 @@ def test_rule_21_only_voter_elects_only_itself(learners: str, pre_vote: bool) ->
 
 def test_rule_21_leader_of_several_voters_ignores_a_rival() -> None:
     raft = make_leader()
-    assert step(raft, RivalMet(leader="9")) == []
+    assert step(raft, RivalLeaderSeen(leader="9")) == []
     assert (raft.role, raft.has_rival) == (Role.LEADER, False)
 
 
 def test_rule_21_server_whose_secret_names_a_cluster_joins_only_that_one_and_founds_none() -> None:
-    empty = {"2": standing("2"), "3": standing("3")}
-    running = {**empty, "3": standing("3", born(configuration("3")), identity=BIRTH.identity)}
+    empty = {"2": server_report("2"), "3": server_report("3")}
+    running = {**empty, "3": server_report("3", born(configuration("3")), identity=BIRTH.identity)}
     for name, move in ((BIRTH.identity, Request), (UNNAMED, Request), ("another", Wait)):
         own = dataclasses.replace(applicant(), identity_in_secret=name)
         assert isinstance(next_move(own, empty), Wait)
@@ -439,7 +446,7 @@ def test_rule_21_server_whose_secret_names_a_cluster_joins_only_that_one_and_fou
 
 def test_rule_21_server_with_credentials_joins_a_cluster_whose_voters_its_longer_list_has() -> None:
     own = dataclasses.replace(applicant(), has_credentials=True)
-    answer = standing("2", configuration("23"), listed={id: LISTED[id] for id in "23"})
+    answer = server_report("2", configuration("23"), listed={id: LISTED[id] for id in "23"})
     change = AddServer(id="1", address="1.test:1", store_id="new", learner=True)
     assert next_move(own, {"2": answer}) == Request("old", change, "2")
     assert isinstance(next_move(applicant(), {"2": answer}), Wait)
@@ -452,10 +459,10 @@ def test_rule_21_server_with_credentials_joins_a_cluster_whose_voters_its_longer
 
 
 def test_rule_21_server_joins_neither_of_two_births_with_one_cluster_id() -> None:
-    first = standing("2", born(configuration("23")))
+    first = server_report("2", born(configuration("23")))
     for birth, move in ((BIRTH, Request), (Birth("old", "another", 0), Wait), (Birth("old", "identity", 1), Wait)):
         assert isinstance(
-            next_move(applicant(), {"2": first, "3": standing("3", born(configuration("23"), birth))}), move
+            next_move(applicant(), {"2": first, "3": server_report("3", born(configuration("23"), birth))}), move
         )
 
 

@@ -17,7 +17,7 @@ from geraft.core.parts.app import OwnStateChecks, StateCheckMode
 from geraft.core.parts.history import History
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
-from geraft.core.standing import OtherHistory, Standing, objection_to
+from geraft.core.store_validation import OtherHistory, ServerReport, find_store_problem
 
 SECOND, FOURTH = TermMark(2, 2, 2000), TermMark(4, 4, 4000)
 OTHER_HISTORIES = {
@@ -158,7 +158,7 @@ def objection_of(
     """Return how server 1, which is in term 4, judges the answer of the leader 2 with these marks and voters."""
     raft = make_raft(ballot=Ballot(4), log=log_of([2, 2, 4, 4, 4], members))
     raft.history = restarted().history
-    answer = Standing(
+    answer = ServerReport(
         cluster_id="ours",
         store_id="s2",
         is_undecided=False,
@@ -171,7 +171,7 @@ def objection_of(
         term_marks=marks,
     )
     assert raft.term == 4
-    return objection_to(raft, "ours", {}, [answer], committed_before)
+    return find_store_problem(raft, "ours", {}, [answer], committed_before)
 
 
 @pytest.mark.parametrize(

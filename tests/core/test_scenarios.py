@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from geraft.testing.scenarios import ScenarioError, Story, replay
+from geraft.testing.scenarios import ScenarioError, ScenarioRunner, replay
 
 FOLDER = Path(__file__).parent.parent / "scenarios"
 
@@ -35,6 +35,6 @@ def test_an_unknown_command_is_an_error() -> None:
 
 def test_every_command_is_in_the_readme() -> None:
     readme = (FOLDER / "README.md").read_text()
-    for name in vars(Story):
+    for name in vars(ScenarioRunner):
         if name.startswith("do_"):
             assert f"`{name.removeprefix('do_')}" in readme, f"the scenario command {name} is not in its README"

@@ -202,9 +202,9 @@ def test_keeper_renews_and_releases_a_lease_although_its_calls_fail(
 def test_renewal_that_arrives_after_the_end_of_its_lease_is_taken_back(connect: Connect) -> None:
     connection = connect()
     connection.execute("BEGIN IMMEDIATE")
-    keeper, tell = connection._link.keeper, connection._link._tell
+    keeper, tell = connection._link.keeper, connection._link._send_lease_call
     connection._lease.renewed_at = -math.inf
-    with patch.object(keeper, "_tell", lambda *arguments: (connection.rollback(), tell(*arguments))):
+    with patch.object(keeper, "_send_lease_call", lambda *arguments: (connection.rollback(), tell(*arguments))):
         keeper._tick()
     keeper._tick()
     connect(timeout=0).execute("BEGIN IMMEDIATE")

@@ -28,7 +28,7 @@ CHANGE_SECONDS = 0.03
 """About the duration of a change of the voters. A fault during a change begins at a random moment of this time."""
 KEEP_RECORD = ["runtime/reads/sole_voter.py", "self._leases.memory.write(None, SOLE_VOTER_AT)", "pass"]
 """A mutation with which the node does not withdraw its record when the cluster grows."""
-LEARNER_GOES_ON = ["core/standing.py", "if raft.id in voters or not has_our_voters:", "if True:"]
+LEARNER_GOES_ON = ["core/store_validation.py", "if raft.id in voters or not has_our_voters:", "if True:"]
 """A mutation with which a learner does not stop when its leader was reset, so that its reads alone must be safe."""
 TRUST_INDEX = ["runtime/loop/call_handler.py", "return not call.message or has_matched(", "return True or has_matched("]
 TRUST_VERSION = ["db/history_check.py", "return unmatched is None or (", "return True or ("]

@@ -14,7 +14,7 @@ import geraft
 import geraft.db
 from geraft import SqliteStorage
 from geraft.common.time_limits import time_limits
-from geraft.core import standing
+from geraft.core import store_validation
 from geraft.core.parts.history import History
 from geraft.db.errors import Unavailable
 from geraft.db.link import DatabaseLink
@@ -200,9 +200,9 @@ def test_rule_39_database_of_a_learner_shows_commits_that_its_record_lacks(
 def test_rule_39_learner_stops_if_its_leader_is_resumed_from_an_image_of_its_memory(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(standing, "_why_superseded", lambda *_: "")  # only a node that starts makes this check
+    monkeypatch.setattr(store_validation, "_why_superseded", lambda *_: "")  # only a node that starts makes this check
     second = lose_history_after_the_join(machines)
-    wait_until("n2 misses its leader", lambda: second.node.raft_node._runtime._standing._has_missed_leader)
+    wait_until("n2 misses its leader", lambda: second.node.raft_node._runtime._store_validator._has_missed_leader)
     first = machines.open("n1", is_alone=True)
     with pytest.raises(StorageForeign, match="conflicts with the log of this node"):
         wait_for_conflict(second)
@@ -213,7 +213,7 @@ def test_rule_39_learner_stops_if_its_leader_is_resumed_from_an_image_of_its_mem
 @pytest.fixture
 def learner_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the time between the reset and the learner's stop."""
-    monkeypatch.setattr(standing, "_leads_other_history", lambda *_: False)
+    monkeypatch.setattr(store_validation, "_leads_other_history", lambda *_: False)
 
 
 @pytest.mark.usefixtures("learner_goes_on")

@@ -213,7 +213,7 @@ def take_replies(data: bytes) -> None:
     link.take = partial(PeerLink.take, link)
     dialler._links = {("a", "n1"): link}
     dialler._take_reply = partial(ProcessLink._take_reply, dialler)
-    dialler._take_not_heard = partial(ProcessLink._take_not_heard, dialler)
+    dialler._take_sender_rejection = partial(ProcessLink._take_sender_rejection, dialler)
     with patch.object(multiplexer.log, "exception", _mistake):
         ProcessLink.take(dialler, as_message_batch(data))
 
@@ -379,7 +379,7 @@ def frame_examples() -> list[bytes]:
 def decode_feed(data: bytes) -> None:
     """Decode a consumer's request to a node, or the answer."""
     if data[:1] == b"\0":
-        feed_rpcs.decode_ask(wire.parse(pb.ReadFeedReq.FromString, data[1:]))
+        feed_rpcs.decode_feed_request(wire.parse(pb.ReadFeedReq.FromString, data[1:]))
         return
     page = feed_rpcs.decode_page(wire.parse(pb.ReadFeedRep.FromString, data[1:]))
     assert all(item.result is None or isinstance(item.result, bytes | GeraftError) for item in page.items)
@@ -392,7 +392,7 @@ def feed_examples() -> Iterable[bytes]:
         FeedItem(8, 2, geraft.LogTime(), b"x", None),
     ]
     mark = pb.FeedMark(name="index", store_id="s1", reader=7, index=4, opens=True)
-    yield b"\0" + feed_rpcs.encode_ask(FeedRequest(mark, True, 4, 1000, 0.5)).SerializeToString()
+    yield b"\0" + feed_rpcs.encode_feed_request(FeedRequest(mark, True, 4, 1000, 0.5)).SerializeToString()
     for page in (FeedPage(items, 9, mark=mark), FeedPage((), 4, Compacted(8))):
         yield b"\1" + feed_rpcs.encode_page(page, 1 << 20)
 

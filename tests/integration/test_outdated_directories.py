@@ -241,7 +241,7 @@ def test_rule_21_image_of_the_first_machine_elects_no_member_that_lacks_a_write(
 
 
 def test_rule_21_swapped_directories_are_not_set_aside(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.runtime.startup.standing_watch.ORIGINAL_SECONDS", 0.5)
+    monkeypatch.setattr("geraft.runtime.startup.store_validator.ORIGINAL_SECONDS", 0.5)
     machines.found()
     machines.stop("n3")
     with pytest.raises(StorageForeign, match="belongs to node 'n3', not to 'n2'"):

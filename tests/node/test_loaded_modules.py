@@ -29,7 +29,7 @@ SHARED_TYPES = {
     "geraft.runtime",
     "geraft.runtime.extension",
     "geraft.runtime.reports",
-    *(f"geraft.runtime.reports.{name}" for name in ("measurements", "receiver_names", "standing_signals", "status")),
+    *(f"geraft.runtime.reports.{name}" for name in ("measurements", "receiver_names", "retained_signals", "status")),
 }
 """The modules of the core and the runtime that only define values and interfaces."""
 

@@ -140,14 +140,14 @@ class ModelNode:
         assert not any(store.has_unused_files for store in self.stores.values())
         return has_work
 
-    def look_after_files(self) -> None:
-        needs = self.app.look_after_files(reserve_bytes=0, log_bytes=0)
+    def maintain_files(self) -> None:
+        needs = self.app.maintain_files(reserve_bytes=0, log_bytes=0)
         self._released.clear()
         if needs.verify is not None:
             needs.verify()
 
     def end_cleaning(self) -> None:
-        self.look_after_files()
+        self.maintain_files()
         has_ended = any(not self.write_behind() for _ in range(CLEANING_STEPS_MAX))
         assert has_ended, "cleaning ends"
 

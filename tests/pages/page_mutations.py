@@ -146,14 +146,14 @@ MUTATIONS = (
     Mutation(
         "the root of a lost page store stays in its file",
         "directory.py",
-        "_show_nothing(prefix)\n        del",
+        "_publish_empty_root(prefix)\n        del",
         "del",
         ("test_rule_26_page_store_whose_last_commit_this_log_refuses_is_rebuilt",),
     ),
     Mutation(
         "the root of a discarded page store stays in its file",
         "directory.py",
-        "_show_nothing(store_prefix(self.path, name))",
+        "_publish_empty_root(store_prefix(self.path, name))",
         "pass",
         ("test_rule_26_readers_get_no_page_store_of_another_log_while_the_node_starts",),
     ),

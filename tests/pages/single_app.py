@@ -145,9 +145,9 @@ class SingleApp:
         start = COMMIT_HEAD.pack(head.version, head.token, page_count or max([head.page_count, *pages]), 0)
         assert self.write(Kind.COMMIT, "w", start + encode_pages(pages), name).is_accepted
 
-    def look_after_files(self, *, reserve_bytes: int = 0, log_bytes: int = 0) -> FileNeeds:
+    def maintain_files(self, *, reserve_bytes: int = 0, log_bytes: int = 0) -> FileNeeds:
         """Do what a node does once a second."""
-        return self.app.look_after_files(reserve_bytes=reserve_bytes, log_bytes=log_bytes)
+        return self.app.maintain_files(reserve_bytes=reserve_bytes, log_bytes=log_bytes)
 
     def pass_time(self, elapsed_seconds: float) -> None:
         self.app.time_passed(LogTime(elapsed_seconds, elapsed_seconds), len(self.log))

@@ -15,7 +15,7 @@ def looks_with_a_snapshot(look_count: int, **of_manager: Any) -> list[int]:
     """Return the numbers of the looks that start a snapshot, while the files want one."""
     started: list[int] = []
     number = 0
-    app: Any = SimpleNamespace(has_files=lambda: True, look_after_files=lambda **_: FileNeeds(True, None))
+    app: Any = SimpleNamespace(has_files=lambda: True, maintain_files=lambda **_: FileNeeds(True, None))
     usual = {"is_automatic": True, "is_storing": False, "failures": 0, "newest_index": 8}
     node: Any = SimpleNamespace(
         loop=SimpleNamespace(clock=lambda: number * LOOK_SECONDS),

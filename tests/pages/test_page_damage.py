@@ -112,7 +112,7 @@ def use_and_repair(node: SingleApp, *, restarts: bool) -> str:
         node.log = log
         node.restart(SNAPSHOT_INDEX)
         commit_difference(node)
-    node.look_after_files()
+    node.maintain_files()
     assert node.pages == PAGES | {1: CHANGED}
     return "repaired"
 

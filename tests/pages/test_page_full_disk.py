@@ -51,7 +51,7 @@ class SmallDisk:
         node = self.node
         while node.app._files.write_behind():
             pass
-        if node.look_after_files(log_bytes=self._log_bytes[0]).wants_snapshot:
+        if node.maintain_files(log_bytes=self._log_bytes[0]).wants_snapshot:
             node.write(Kind.RELEASE, "x")  # the leader's empty entry
             self._snapshots.append(node.take_snapshot())
             self.space()
@@ -165,12 +165,12 @@ def test_rule_36_full_snapshots_with_the_pages_of_an_ended_transaction_are_repla
         node.write(Kind.ACQUIRE, "w")
         node.write(Kind.STAGE, "w", encode_pages({1: bytes(PAGE_BYTES)}))
         node.app.delete_snapshot(node.take_snapshot())
-        assert not node.look_after_files().wants_snapshot
+        assert not node.maintain_files().wants_snapshot
         for _ in range(2):
             node.write(Kind.RELEASE, "w")
-            assert node.look_after_files().wants_snapshot
+            assert node.maintain_files().wants_snapshot
             node.app.delete_snapshot(node.take_snapshot())
-        assert not node.look_after_files().wants_snapshot
+        assert not node.maintain_files().wants_snapshot
 
 
 @pytest.mark.slow
@@ -192,7 +192,7 @@ def test_small_databases_need_little_room_and_keep_few_dead_blocks_on_a_tight_di
         for _ in range(100):
             node.commit_pages({1: bytes(PAGE_BYTES)}, name="a")
         for _ in range(4):
-            node.look_after_files(reserve_bytes=2**60)
+            node.maintain_files(reserve_bytes=2**60)
         assert node.app._files.stores["a"].stored_blocks < 10
 
 
@@ -200,10 +200,10 @@ def test_full_snapshot_with_staged_pages_does_not_enlarge_the_room() -> None:
     pages = dict.fromkeys(range(1, 101), bytes(PAGE_BYTES))
     with single_app() as node:
         node.commit_pages(pages)
-        node.look_after_files()
+        node.maintain_files()
         before_bytes = node.app.upkeep_room().snapshot_bytes
         node.write(Kind.ACQUIRE, "w")
         node.write(Kind.STAGE, "w", encode_pages(pages))
-        assert not node.look_after_files(reserve_bytes=2**60, log_bytes=2**60).wants_snapshot
+        assert not node.maintain_files(reserve_bytes=2**60, log_bytes=2**60).wants_snapshot
         node.take_snapshot()
         assert node.app.upkeep_room().snapshot_bytes < before_bytes

@@ -112,7 +112,7 @@ class RecordedRun:
         self._write_log_store(LogStore(base, node.history.last_index, kept))
         for old in sorted(node.stored.keys() - kept):
             node.delete_snapshot(old)
-        node.look_after_files()
+        node.maintain_files()
 
 
 class Starts:
@@ -169,7 +169,7 @@ class Starts:
             self._start(node, log)
             for _ in range(min(log.last_index - node.applied, REPLAYED_WHILE_RECORDING)):
                 node.apply_next()
-            node.look_after_files()
+            node.maintain_files()
         for second in self.sample(power.recording, share):
             try:
                 self.check(second, log)

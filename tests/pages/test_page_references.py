@@ -126,7 +126,7 @@ def test_stream_that_has_begun_survives_the_deletion_of_its_files() -> None:
         first = next(chunks)
         node.commit_pages({1: page("b")}, page_count=1)
         node.app.delete_snapshot(index)
-        node.look_after_files()
+        node.maintain_files()
         assert (data_files(node.directory) & files, first + b"".join(chunks)) == (set(), full)
 
 

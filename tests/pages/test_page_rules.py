@@ -285,7 +285,7 @@ def test_rule_27_damaged_page_is_not_read_and_its_file_is_marked() -> None:
             version.page(1)
         assert markers(node.directory) == {Path(f"{path}-damaged")}
         with pytest.raises(PagesDamaged, match="a process has marked it"):
-            node.look_after_files()
+            node.maintain_files()
 
 
 def test_rule_27_fast_read_verifies_its_page_each_time() -> None:
@@ -388,7 +388,7 @@ def test_rule_27_lost_database_is_not_taken_for_an_empty_one() -> None:
         node.voter_count = 2  # a full snapshot does not look for markers
         node.restart(index)
         assert node.hash(full=False) is None
-        for use in (node.take_snapshot, node.look_after_files, lambda: node.commit("b", 1, "a")):
+        for use in (node.take_snapshot, node.maintain_files, lambda: node.commit("b", 1, "a")):
             with pytest.raises(PagesDamaged, match="is missing or damaged"):
                 use()
 
@@ -398,7 +398,7 @@ def test_rule_27_node_finds_a_missing_file_that_it_has_open() -> None:
         node.commit_in_turn("a")
         data_files(node.directory).pop().unlink()
         with pytest.raises(PagesDamaged, match="the file is missing"):
-            node.look_after_files()
+            node.maintain_files()
 
 
 def test_rule_27_damaged_root_file_is_not_used_and_the_node_writes_it_again() -> None:
@@ -407,7 +407,7 @@ def test_rule_27_damaged_root_file_is_not_used_and_the_node_writes_it_again() ->
         path = Path(root_path(prefix_of(node.directory)))
         flip_bit(path, path.read_bytes().index(token("a")))
         assert newest_version(prefix_of(node.directory)) is None
-        node.look_after_files()
+        node.maintain_files()
         assert (read_version(node.directory).head.token, node.pages) == (token("a"), {1: page("a")})
 
 
@@ -462,7 +462,7 @@ def test_rule_27_background_verification_finds_a_cold_damaged_page() -> None:
         node.commit_pages({1: page("a")}, name="another")
         node.commit_pages({1: page("a"), 300: page("b")})
         path = damage_page(node.directory, 300)
-        for verify in [node.look_after_files().verify for _ in range(3)]:  # one turn for each leaf
+        for verify in [node.maintain_files().verify for _ in range(3)]:  # one turn for each leaf
             assert verify is not None
             verify()
         assert markers(node.directory) == {Path(f"{path}-damaged")}
@@ -499,7 +499,7 @@ def replace_page_in_a_new_file(node: SingleApp, letter: str) -> None:
     with patch("geraft.pages.files.appender.FILE_BLOCKS_MIN", 1):
         for _ in range(2):  # the first commit completes the active file
             node.commit_pages({1: page(letter)})
-        node.look_after_files()
+        node.maintain_files()
 
 
 def test_rule_34_file_of_the_newest_root_is_kept_and_an_unused_one_is_deleted() -> None:
@@ -515,7 +515,7 @@ def test_rule_34_file_with_only_staged_pages_is_kept() -> None:
         node.commit_in_turn("a")
         node.write(Kind.ACQUIRE, "b")
         node.write(Kind.STAGE, "b", encode_whole(2, page("b")))
-        node.look_after_files()
+        node.maintain_files()
         assert node.commit("b", 1, "a", b"", staged=1)
         assert node.pages == {1: page("a"), 2: page("b")}
 
@@ -529,7 +529,7 @@ def test_rule_34_stored_reference_keeps_its_files_until_it_is_deleted() -> None:
         replace_page_in_a_new_file(node, "b")
         assert node.stream(index) == stream
         node.app.delete_snapshot(index)
-        node.look_after_files()
+        node.maintain_files()
         assert data_files(node.directory) & files == set()
 
 
@@ -584,7 +584,7 @@ def test_rule_34_stopped_node_deletes_no_file() -> None:
         stopped.app.abandon_files()
         with closing(SingleApp(stopped.directory)) as node:
             node.commit_in_turn("a")
-            stopped.look_after_files()
+            stopped.maintain_files()
             assert node.pages == {1: page("a")}
 
 

@@ -42,7 +42,7 @@ def test_replay_after_a_vacuum_asks_for_the_snapshot_and_the_files_shrink() -> N
         assert requests == [MakeSnapshot.NONE] * 3 + [MakeSnapshot.COPY]
         assert size_bytes(node) > 4 * 10**6
         for _ in range(2):  # the first look moves the pages, and the second deletes their file
-            node.look_after_files()
+            node.maintain_files()
         assert size_bytes(node) < 10**5 and node.pages == {1: page("c"), 2: page("a")}
 
 
@@ -64,7 +64,7 @@ def test_small_database_keeps_a_half_dead_file_unless_the_disk_is_tight(reserve_
         (first,) = data_files(node.directory)
         node.commit_pages(dict.fromkeys(range(1, 513), page("b")))
         for _ in range(4):
-            node.look_after_files(reserve_bytes=reserve_bytes)
+            node.maintain_files(reserve_bytes=reserve_bytes)
         assert first.exists() == is_kept
 
 
@@ -92,7 +92,7 @@ def test_rule_36_cleaning_leaves_room_for_the_references_that_end_it(structure_b
         node.commit_pages(dict.fromkeys(range(1, 513), page("b")))
         node.app.kept_snapshots.own_bytes = structure_bytes
         for _ in range(4):
-            node.look_after_files()
+            node.maintain_files()
         assert first.exists() != is_cleaned
 
 
@@ -102,10 +102,10 @@ def test_cleaning_waits_until_the_disk_has_room_for_the_live_pages() -> None:
         (large,) = data_files(node.directory)
         with patch("geraft.pages.files.store.disk_space", return_value=DiskSpace(17 + 9 * PAGE_BYTES, 300)):
             node.commit_pages({1: page("d")}, page_count=10)  # this leaves nine pages in the large file
-            node.look_after_files()
+            node.maintain_files()
             assert large.exists()
         for _ in range(2):
-            node.look_after_files()
+            node.maintain_files()
         assert (large.exists(), node.pages) == (False, dict.fromkeys(range(2, 11), page("a")) | {1: page("d")})
 
 
@@ -114,13 +114,13 @@ def test_snapshot_is_wanted_when_the_kept_ones_hold_enough_dead_space(reserve_by
     with single_app(refers=True) as node:
         node.commit_pages(dict.fromkeys(range(1, 1025), page("a")))
         node.take_snapshot()
-        assert not node.look_after_files(reserve_bytes=reserve_bytes).wants_snapshot
+        assert not node.maintain_files(reserve_bytes=reserve_bytes).wants_snapshot
         node.commit_pages({1: page("b")}, page_count=1)
         for _ in range(2):  # both kept snapshots have to be newer
-            assert node.look_after_files(reserve_bytes=reserve_bytes).wants_snapshot == is_wanted
+            assert node.maintain_files(reserve_bytes=reserve_bytes).wants_snapshot == is_wanted
             node.commit_pages({1: page("c")})
             node.take_snapshot()
-        assert not node.look_after_files(reserve_bytes=reserve_bytes).wants_snapshot
+        assert not node.maintain_files(reserve_bytes=reserve_bytes).wants_snapshot
 
 
 def test_both_full_snapshots_are_replaced_once_references_are_possible() -> None:
@@ -130,10 +130,10 @@ def test_both_full_snapshots_are_replaced_once_references_are_possible() -> None
         node.take_snapshot()
         node.voter_count = 3
         for _ in range(2):
-            assert node.look_after_files().wants_snapshot
+            assert node.maintain_files().wants_snapshot
             node.commit_pages({1: page("b")})
             node.take_snapshot()
-        assert not node.look_after_files().wants_snapshot
+        assert not node.maintain_files().wants_snapshot
 
 
 @pytest.mark.parametrize(("free_pages", "has_room"), [(399, False), (400, True)])
@@ -145,7 +145,7 @@ def test_cluster_that_drops_to_two_voters_makes_full_snapshots_only_with_room(fr
         node.take_snapshot()
         node.voter_count = 2
         node.commit_pages({1: page("b")})
-        assert node.look_after_files().wants_snapshot == has_room
+        assert node.maintain_files().wants_snapshot == has_room
         assert node.is_reference(node.take_snapshot()) == (not has_room)
 
 

@@ -34,7 +34,7 @@ SHAPES = ((300, 0.0, 64), (12, 0.15, 16), (100, 0.03, 32), (4, 0.5, 16))
 STEPS = {
     "apply": 60,
     "write_behind": 10,
-    "look_after_files": 2,
+    "maintain_files": 2,
     "end_cleaning": 4,
     "change_settings": 4,
     "begin_snapshot": 5,
@@ -96,8 +96,8 @@ class Run:
     def write_behind(self) -> None:
         self._node.write_behind()
 
-    def look_after_files(self) -> None:
-        self._node.look_after_files()
+    def maintain_files(self) -> None:
+        self._node.maintain_files()
 
     def end_cleaning(self) -> None:
         self._node.end_cleaning()

@@ -28,7 +28,14 @@ TIERS = [tier.split() for tier in (*TOOLKIT, APPLICATIONS, *TOOLS)]
 """The packages and root modules, from the bottom up. Each may import its own tier and the lower ones, without cycles.
 "geraft" stands for the public names in geraft/__init__.py."""
 
-CORE_TYPES = {"core.entries", "core.membership", "core.messages", "core.snapshots", "core.admission", "core.standing"}
+CORE_TYPES = {
+    "core.entries",
+    "core.membership",
+    "core.messages",
+    "core.snapshots",
+    "core.admission",
+    "core.store_validation",
+}
 NARROW_IMPORTS = [
     (f"{' '.join(TOOLKIT[1:5])} simple client backups {APPLICATIONS}", "core", CORE_TYPES),
     (f"simple {APPLICATIONS}", "runtime", {"runtime.extension", "runtime.node_view", "runtime.reports.status"}),

@@ -8,7 +8,7 @@ from typing import Any
 from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.core.lease_holders import LeaseHolder, LeaseHolders
 from geraft.core.messages import ReadIndexAnswer
-from geraft.core.parts.stores import StoreStanding
+from geraft.core.parts.stores import StoreMembership
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.tick_schedule import COMMIT_NOTICE_SECONDS, HOLDER_NOTICE_SECONDS, SERIES_SECONDS, TickSchedule
 from geraft.runtime.reads.follower_reads import FollowerReads, ReadIndexReply
@@ -27,7 +27,7 @@ class Asked:
             id="2",
             leader_id="1",
             term=3,
-            standing=StoreStanding(is_newcomer=False),
+            store_membership=StoreMembership(is_newcomer=False),
             store_id="s2",
             commit_index=COMMITTED,
             last_applied=APPLIED,

@@ -320,13 +320,13 @@ def test_joining_node_reports_that_the_leader_can_not_reach_it(
     founder: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its own address is wrong, so it stays a learner that does not count."""
-    fulfil = SeedClient.fulfil
+    send_admin_request = SeedClient.send_admin_request
 
-    def fulfil_and_end_the_time(*arguments: Any) -> None:
-        fulfil(*arguments)
+    def send_and_end_the_time(*arguments: Any) -> None:
+        send_admin_request(*arguments)
         monkeypatch.setattr(joining, "monotonic", lambda: math.inf)
 
-    monkeypatch.setattr(SeedClient, "fulfil", fulfil_and_end_the_time)
+    monkeypatch.setattr(SeedClient, "send_admin_request", send_and_end_the_time)
     with pytest.raises(JoinRefused, match=r"does not reach it at 127\.0\.0\.1:9"):
         node("n2", join=[founder.address], advertise="127.0.0.1:9").start()
     founder.apply(b"unharmed")

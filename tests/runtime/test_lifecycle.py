@@ -618,6 +618,6 @@ def test_greenlet_that_waits_for_its_event_continues_after_the_core_has_processe
 
         def mark() -> bool:
             parts.events.put_and_wait(NewcomerMarkChanged(is_set=True))
-            return parts.raft.standing.is_newcomer
+            return parts.raft.store_membership.is_newcomer
 
         assert node._runtime.hub.call(mark, timeout_seconds=30)

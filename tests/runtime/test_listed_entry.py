@@ -157,9 +157,9 @@ def test_rule_21_two_emptied_machines_are_not_admitted_by_a_leader_that_has_yet_
     machines.write("n1")
     machines.wait_until_whole()
     machines.lead("n1")
-    leader, recently_heard = machines.nodes["n1"], replication.recently_heard
+    leader, recently_active = machines.nodes["n1"], replication.recently_active
     with monkeypatch.context() as patch:  # the timeout for n3 lasts as long as this block
-        patch.setattr(replication, "recently_heard", lambda *arguments: recently_heard(*arguments) | {"n3"})
+        patch.setattr(replication, "recently_active", lambda *arguments: recently_active(*arguments) | {"n3"})
         wait_until_log_is_idle(leader)
         machines.empty("n2", "n3")
         machines.start("n2", "n3")
@@ -258,7 +258,7 @@ def test_newcomer_becomes_a_voter_after_a_restart_and_a_demoted_member_does_not(
     machines.stop("n3")
     machines.start("n3")
     machines.write("n3")
-    assert not machines.nodes["n3"]._runtime.parts.raft.standing.is_newcomer
+    assert not machines.nodes["n3"]._runtime.parts.raft.store_membership.is_newcomer
     assert machines.nodes["n3"].status().membership == "learner"
 
 

@@ -80,7 +80,7 @@ class Bench:
     def hear(self, *supports: MemberSupport) -> None:
         for support in supports:
             self.raft.peers.connected.add(support.sender)
-            self.levels.heard(support)
+            self.levels.record_support(support)
 
 
 def new(id: str, allowed: int = 2) -> MemberSupport:

@@ -11,7 +11,7 @@ from typing import Any
 from geraft.core.entries import EntryId
 from geraft.core.log import Log
 from geraft.core.membership import Configuration, Member
-from geraft.core.standing import committed_configuration_index
+from geraft.core.store_validation import committed_configuration_index
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.reports.report import StatusReporter
 

@@ -18,7 +18,7 @@ import geraft
 from geraft import SqliteStorage, kv
 from geraft.common import this_process
 from geraft.core.membership import AddServer, ChangeRefused, Member, configuration_after, configuration_of
-from geraft.core.standing import Conflict, objection_to
+from geraft.core.store_validation import Conflict, find_store_problem
 from geraft.errors import BootstrapRefused
 from geraft.recovery import recover
 from geraft.runtime.startup.vote_deferral import NO_PARTNER, ONLY_COMMANDS
@@ -124,12 +124,12 @@ def test_rule_42_waiting_learner_is_recovered_and_the_old_voter_is_refused(machi
 def test_rule_42_recovered_node_yields_only_to_an_old_voter_that_leads(machines: Machines) -> None:
     start_waiting(machines, "n2")
     address = machines.listed["n1"]
-    old = machines.nodes["n2"]._runtime._seeds().standings([address], lambda store: False)[address]
+    old = machines.nodes["n2"]._runtime._seeds().server_reports([address], lambda store: False)[address]
     machines.stop("n1", "n2")
     recover(SqliteStorage(machines.directory / "n2" / "log.db"))
     machines.start("n2")
     parts = machines.nodes["n2"]._runtime.parts
-    judge = partial(objection_to, parts.raft, parts.identity.cluster_id, machines.listed)
+    judge = partial(find_store_problem, parts.raft, parts.identity.cluster_id, machines.listed)
     assert judge([replace(old, listed=machines.listed, leader_id="")]) is None
     assert isinstance(judge([replace(old, listed=machines.listed)]), Conflict)
 

@@ -228,7 +228,7 @@ class Run:
 
     def name_cluster_in_secret(self) -> None:
         if self.has_secret and (leaders := self._leaders()):
-            self.named = self.rng.choice(leaders).standing.identity
+            self.named = self.rng.choice(leaders).store_membership.identity
             self.note("secret named", self.named)
 
     def partition(self) -> None:
@@ -414,7 +414,7 @@ class Run:
         node = self.nodes[id]
         if not node.is_running or not node.has_started:
             return str(node.error or "starts")
-        wait = node.entry.wait
+        wait = node.join_state.wait
         return wait.reason if wait else node.readiness.not_ready_reason or "ready"
 
 

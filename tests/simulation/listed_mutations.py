@@ -57,7 +57,7 @@ MUTATIONS = (
     # A member is identified by its name and its log store.
     Mutation(
         "a replaced store is not recognised",
-        "core/standing.py",
+        "core/store_validation.py",
         'member is not None and member.store_id not in ("", raft.store_id)',
         "False",
         "the leader has not confirmed",
@@ -65,7 +65,7 @@ MUTATIONS = (
     ),
     Mutation(
         "an older image is not recognised",
-        "core/standing.py",
+        "core/store_validation.py",
         "    if raft.lost_data and ",
         "    if False and ",
         "has lost data",
@@ -73,7 +73,7 @@ MUTATIONS = (
     ),
     Mutation(
         "a copy under another name is not recognised",
-        "core/standing.py",
+        "core/store_validation.py",
         "(answer.cluster_id, answer.birth) in originals or is_replaced",
         "False",
         "the store belongs to node",
@@ -81,7 +81,7 @@ MUTATIONS = (
     ),
     Mutation(
         "a copy at another address is not recognised",
-        "core/standing.py",
+        "core/store_validation.py",
         "answer.run_id != run_id",
         "False",
         "runs beside its original",
@@ -89,7 +89,7 @@ MUTATIONS = (
     ),
     Mutation(
         "an earlier configuration makes a current store outdated",
-        "core/standing.py",
+        "core/store_validation.py",
         "answer.committed_index <= raft.log.configuration_index",
         "False",
         "the current store of",
@@ -123,7 +123,7 @@ MUTATIONS = (
     ),
     Mutation(
         "an only voter does not ask at its start",
-        "runtime/startup/standing_watch.py",
+        "runtime/startup/store_validator.py",
         "(self._may_have_rival() or has_moved",
         "(has_moved",
         "acknowledges a write, although n",

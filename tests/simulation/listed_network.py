@@ -16,7 +16,7 @@ from greenlet import getcurrent, greenlet
 
 from geraft import recovery
 from geraft.runtime.loop import feature_levels
-from geraft.runtime.startup import joining, listed_entry, standing_watch
+from geraft.runtime.startup import joining, listed_entry, store_validator
 from geraft.storage import base
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ class Network:
         clock = {"monotonic": lambda: self.now}
         with ExitStack() as stack:
             for module, names in (
-                (standing_watch, {**clock, "sleep": pause, "can_be_set_aside": lambda *_: True}),
+                (store_validator, {**clock, "sleep": pause, "can_be_set_aside": lambda *_: True}),
                 (
                     joining,
                     {**clock, "sleep": pause, "MembershipRequest": lambda *args: getcurrent().node.request(*args)},

@@ -1,6 +1,6 @@
 """The process of a listed machine: the real core and startup code, with imitated threads and sockets.
 
-Real are Raft, prepare_store, check_member_list, ListedEntry, ClusterJoin, StandingWatch, FeatureLevels, Readiness,
+Real are Raft, prepare_store, check_member_list, ListedEntry, ClusterJoin, StoreValidator, FeatureLevels, Readiness,
 ClusterState and admission.refusal_of. `Node` imitates NodeRuntime and NodeServices, and serves as their `parts`.
 """
 
@@ -22,7 +22,7 @@ from geraft.core.entries import EntryKind
 from geraft.core.membership import MembershipChange, PeerRefusal, initial_configuration
 from geraft.core.messages import AppendEntriesReply, HeartbeatReply, PeerMessage, RequestVote, RequestVoteReply
 from geraft.core.settings import Settings
-from geraft.core.standing import Standing, committed_configuration_index
+from geraft.core.store_validation import ServerReport, committed_configuration_index
 from geraft.errors import (
     BootstrapRefused,
     GeraftError,
@@ -36,13 +36,13 @@ from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.runtime.reports.readiness import Readiness
-from geraft.runtime.startup.entry_state import EntryState
+from geraft.runtime.startup.join_state import JoinState
 from geraft.runtime.startup.joining import ClusterJoin
 from geraft.runtime.startup.lifecycle import Phase
 from geraft.runtime.startup.listed_entry import ListedEntry
 from geraft.runtime.startup.member_list import check_member_list, is_undecided, prepare_store
 from geraft.runtime.startup.settings import NodeSpec
-from geraft.runtime.startup.standing_watch import StandingWatch
+from geraft.runtime.startup.store_validator import StoreValidator
 from geraft.runtime.startup.vote_deferral import VoteDeferral
 from geraft.transport.members.member_support import MemberSupport
 
@@ -62,17 +62,19 @@ class Seeds:
         self._node = node
         self._network = node.network
 
-    def standings(self, addresses: Iterable[str], *_: object, **__: object) -> dict[str, Standing | Exception]:
+    def server_reports(self, addresses: Iterable[str], *_: object, **__: object) -> dict[str, ServerReport | Exception]:
         node, network = self._node, self._network
         reached = {address: network.reach(node.address, address) for address in addresses}
         node.checks.asks(node, [other for other in reached.values() if other not in (None, node)])
-        answers = {address: other.standing if other else Unreachable("no answer") for address, other in reached.items()}
+        answers = {
+            address: other.server_report if other else Unreachable("no answer") for address, other in reached.items()
+        }
         network.sleep(network.rng.uniform(0, network.rng.choice((0.02, 0.5))))  # so the answers may be outdated
         return answers
 
-    ask = standings
+    ask = server_reports
 
-    def fulfil(self, address: str, request: Any, cluster_id: str, timeout_seconds: float) -> None:
+    def send_admin_request(self, address: str, request: Any, cluster_id: str, timeout_seconds: float) -> None:
         via = self._network.reach(self._node.address, address)
         if via is None or not via.has_started or via.identity.cluster_id != cluster_id:
             raise Unreachable("no member answers")
@@ -123,13 +125,13 @@ class Node:
         self.storage = directory.storage
         self.applier = SimpleNamespace(cluster_state=ClusterState(), done_index=0, snapshots_directory="")
         self.app = self.applier
-        self.entry = EntryState()
+        self.join_state = JoinState()
         self.events = SimpleNamespace(put=self.step, put_and_wait=self.step)
         self.log_writer = SimpleNamespace(
             run=lambda write, *_: write(), queue=SimpleNamespace(put=lambda write: write())
         )
         self._seeds = Seeds(self)
-        self._watch = StandingWatch(spec, self, self.run_id, lambda: self._seeds)
+        self._watch = StoreValidator(spec, self, self.run_id, lambda: self._seeds)
         network.nodes[self.address] = self
         network.spawn(self, self._run)
 
@@ -142,7 +144,7 @@ class Node:
     def _run(self) -> None:
         try:
             self._start()
-            self.error = self._watch.wait_for_objection(self.spec.advertise)
+            self.error = self._watch.wait_for_store_error(self.spec.advertise)
         except (BootstrapRefused, StorageForeign) as error:
             self.error = error
         self.checks.stops(self)
@@ -159,7 +161,7 @@ class Node:
             self.storage.close()
         assert state.identity is not None
         self.identity = state.identity
-        self.entry.is_undecided = is_undecided(spec, state)
+        self.join_state.is_undecided = is_undecided(spec, state)
         if server.store_id not in ("", self.identity.store_id):
             self.directory.clear()  # the mark names a store
         if state.configurations and not server.is_newcomer:
@@ -221,22 +223,22 @@ class Node:
         return birth.name if birth is not None else ""
 
     @property
-    def standing(self) -> Standing:
+    def server_report(self) -> ServerReport:
         raft, cluster_id = self.raft, self.identity.cluster_id
-        return Standing(
+        return ServerReport(
             cluster_id=cluster_id,
             store_id=raft.store_id,
-            is_undecided=self.entry.is_undecided,
+            is_undecided=self.join_state.is_undecided,
             term=raft.term,
             leader_id=raft.leader_id,
-            configuration=initial_configuration(self.listed) if self.entry.is_undecided else raft.configuration,
+            configuration=initial_configuration(self.listed) if self.join_state.is_undecided else raft.configuration,
             listed=self.listed,
             node_id=self.id,
             run_id=self.run_id,
             identity=(raft.configuration.birth_in(cluster_id) or self.applier.cluster_state).identity,
             committed_index=committed_configuration_index(raft),
             commit_index=raft.commit_index,
-            seeks_partner=self.entry.seeks_partner,
+            seeks_partner=self.join_state.seeks_partner,
             term_marks=raft.history.marks if raft.leadership is not None else (),
         )
 
@@ -248,11 +250,11 @@ class Node:
         return admission.refusal_of(self.raft, self.birth, sender.id, sender.raft.store_id, birth, contact)
 
     def _accepts_connection(self, sender: Node) -> bool:
-        if self.entry.is_undecided or not self.has_started:
+        if self.join_state.is_undecided or not self.has_started:
             return False
         refusal = self.refusal_of(sender, sender.birth, Contact.OPENING)
         if refusal is PeerRefusal.FOREIGN_CLUSTER and sender.leads and self.spec.tls and self.raft.is_only_voter:
-            self.step(events.RivalMet(leader=sender.id))
+            self.step(events.RivalLeaderSeen(leader=sender.id))
         return refusal is None
 
     def _connect(self) -> None:
@@ -281,7 +283,7 @@ class Node:
     def _receive(self, sender: Node, birth: str, message: PeerMessage) -> None:
         if self.network.reach(sender.address, self.address) is not self:
             return
-        self._levels.heard(MemberSupport(sender=sender.id, level=FEATURE_LEVEL, allowed=FEATURE_LEVEL))
+        self._levels.record_support(MemberSupport(sender=sender.id, level=FEATURE_LEVEL, allowed=FEATURE_LEVEL))
         if isinstance(message, REPLIES):
             if self.refusal_of(sender, birth, Contact.REPLY) is None:
                 self.step(message)

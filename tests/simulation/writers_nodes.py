@@ -140,7 +140,7 @@ class DatabaseServer(server.SimulatedServer):
         park([call for call in calls if call.wait_for_leader])
 
     def arrived(self, message: PeerMessage) -> None:
-        self.loop.calls.levels.heard(MemberSupport(message.sender, QUEUE_LEVEL, QUEUE_LEVEL))
+        self.loop.calls.levels.record_support(MemberSupport(message.sender, QUEUE_LEVEL, QUEUE_LEVEL))
         super().arrived(message)
 
     def _turn(self) -> None:

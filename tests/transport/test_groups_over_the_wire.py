@@ -239,8 +239,8 @@ def test_seeds_are_asked_for_the_nodes_own_group(server: GroupServer) -> None:
         assert [answer.cluster_id for answer in answers] == ["c-b"]
         assert len(reasons) == 1 and f"{plain.address}: no group 'b' at node n1" in str(reasons[0])
         admin_request = TransferRequest("n2", monotonic() + 20, forwarded=False)
-        seeds.fulfil(server.address, admin_request, "c-b", 20.0)
+        seeds.send_admin_request(server.address, admin_request, "c-b", 20.0)
         assert len(server.peers["b"].admin_requests) == 1 and not server.peers["a"].admin_requests
         with pytest.raises(UnknownGroup):
-            SeedClient(hub, CONFIG, {}, "c").fulfil(server.address, admin_request, "c-c", 60.0)
+            SeedClient(hub, CONFIG, {}, "c").send_admin_request(server.address, admin_request, "c-c", 60.0)
     release_hub(hub)

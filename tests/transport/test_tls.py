@@ -572,7 +572,7 @@ def test_only_local_health_checks_are_served_without_tls(node: Peer, monkeypatch
     for path in ("/", "/v1/kv", "/healthy"):
         status, reported = ask(path)
         assert status == 403 and b"takes TLS only" in reported
-    monkeypatch.setattr(tls_terminator, "is_neighbour", lambda sock: False)
+    monkeypatch.setattr(tls_terminator, "is_same_machine", lambda sock: False)
     assert ask("/health")[0] == 403
     with socket.create_connection(split_address(node.address), 20) as sock:
         sock.sendall(b"HEAD /health HTTP/1.1\r\nHost: n1\r\n\r\n")

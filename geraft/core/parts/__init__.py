@@ -12,6 +12,6 @@ needs belongs to Leadership.
     elections      LeaderWatch: whether the leader is alive; Campaign: our own attempt to become the leader
     granted_lease  GrantedLease: the time in which we help no other server to lead
     read_lease     HeldReadLease: the time in which we answer lease reads from our own state
-    stores         StoreStanding: how the cluster regards our store; Peers: the other servers and their stores
+    stores         StoreMembership: how the cluster regards our store; Peers: the other servers and their stores
     process        ProcessState: the health of this process, and whether it stops
 """

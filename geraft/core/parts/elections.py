@@ -35,9 +35,9 @@ class LeaderWatch:
         self.patient_until_seconds = 0.0
         self._recent_exits: deque[tuple[str, float]] = deque(maxlen=EXITS_MAX)  # (server, time of its exit)
 
-    def heard(self, now_seconds: float, timeout_seconds: float) -> None:
+    def record_message(self, now_seconds: float, timeout_seconds: float) -> None:
         """Record a message of the leader. timeout_seconds: the election timeout."""
-        self.detector.heard(now_seconds)
+        self.detector.record_message(now_seconds)
         self.alive_until_seconds = now_seconds + timeout_seconds
 
     def voted(self, now_seconds: float) -> None:

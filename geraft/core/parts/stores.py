@@ -16,7 +16,7 @@ RIVAL_SECONDS = 5.0
 connects again within a second."""
 
 
-class StoreStanding:
+class StoreMembership:
     """The membership status of our log store: whether the cluster counts it as the member with our id.
 
     is_newcomer: whether the store is no founder's, and was added to the cluster with its store id.
@@ -44,7 +44,7 @@ class StoreStanding:
         self.catch_up_term = 0
         self.catch_up_index = 0
         self.removed_at = 0  # index of the last committed configuration known not to contain us; never decreases
-        self.rival_id = ""  # the last leader of another cluster that has contacted us (admission.meet_rival)
+        self.rival_id = ""  # the last leader of another cluster that has contacted us (admission.note_rival_leader)
         self.rival_until_seconds = 0.0
 
     def catch_up_to(self, term: int, index: int) -> None:
@@ -52,7 +52,7 @@ class StoreStanding:
         self.catch_up_term = term
         self.catch_up_index = index
 
-    def meet_rival(self, leader_id: str, now_seconds: float) -> None:
+    def note_rival_leader(self, leader_id: str, now_seconds: float) -> None:
         """Record that the leader of another cluster takes this server for its member."""
         self.rival_id = leader_id
         self.rival_until_seconds = now_seconds + RIVAL_SECONDS

@@ -275,7 +275,7 @@ class Applier(WorkerThread):
         return self.batches.cluster_state.time.entry
 
     @property
-    def way_out(self) -> str:
+    def stuck_advice(self) -> str:
         """Advice for an operator in case all nodes hang at this command; "" if the app has none. Any thread.
 
         There is no advice outside a command: the last one may be acknowledged, and leaving it out would lose it.

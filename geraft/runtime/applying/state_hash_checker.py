@@ -86,8 +86,8 @@ class StateHashChecker:
         self._on_right = on_right
         self._label = label
         self._links = links
-        self._makes = overrides_state_hash(app)
-        self._default_hash = None if self._makes else extension.default_hash
+        self._has_own_hash = overrides_state_hash(app)
+        self._default_hash = None if self._has_own_hash else extension.default_hash
         self._schema_checksums = extension.schema_checksums
         self.seconds = 0.0
         self._proved: StateHash | None = None
@@ -136,7 +136,7 @@ class StateHashChecker:
             self.full_index = entry.index
             if self._app_disk is not None:
                 self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
-        made = self._make(entry.index, check.full, cluster_state.feature_level)
+        made = self._compute_hash(entry.index, check.full, cluster_state.feature_level)
         if made is not None:
             self._take_and_report(cluster_state, made)
 
@@ -210,27 +210,27 @@ class StateHashChecker:
         self._links.events.state_hashed(made)
         return is_wrong
 
-    def _make(self, index: int, full: bool, level: int) -> StateHash | None:
+    def _compute_hash(self, index: int, full: bool, level: int) -> StateHash | None:
         """Return the hash of the app's state after the entry at index; None if it is computed in the background or
         unavailable.
 
         level: the feature level of that entry.
         """
         try:
-            if not self._makes:
-                return self._make_advisory(index)
+            if not self._has_own_hash:
+                return self._compute_advisory_hash(index)
             hash = self._app.state_hash(index, full)
             if callable(hash):
                 self._links.snapshots.run_in_background(
-                    partial(self._make_in_background, hash, index, full, level, self._replacements)
+                    partial(self._compute_in_background, hash, index, full, level, self._replacements)
                 )
                 return None
-            return None if hash is None else self._made(hash, index, full, level)
+            return None if hash is None else self._to_state_hash(hash, index, full, level)
         except Exception as error:
             self._failed(error)
             return None
 
-    def _make_advisory(self, index: int) -> StateHash | None:
+    def _compute_advisory_hash(self, index: int) -> StateHash | None:
         """Hash the whole state for an advisory check.
 
         The hash is skipped while the node catches up, because its log may contain thousands of old checks.
@@ -243,17 +243,17 @@ class StateHashChecker:
         self.seconds = thread_time() - began
         return None if hash is None else StateHash(index, hash, True)
 
-    def _make_in_background(
+    def _compute_in_background(
         self, make: Callable[[], bytes], index: int, full: bool, level: int, replacements: int
     ) -> None:
         try:
-            made = self._made(make(), index, full, level)
+            made = self._to_state_hash(make(), index, full, level)
         except Exception as error:
             self._failed(error)
         else:
             self._on_ready(StateHashReady(made, replacements))
 
-    def _made(self, hash: bytes, index: int, full: bool, level: int) -> StateHash:
+    def _to_state_hash(self, hash: bytes, index: int, full: bool, level: int) -> StateHash:
         if not isinstance(hash, bytes):
             raise TypeError(f"state_hash must return bytes, not {type(hash).__name__}")
         if not 0 < len(hash) <= HASH_BYTES:

@@ -66,8 +66,8 @@ class Watchdog:
             error = f"the app has been working on entry {self._applier.position} for {silent_seconds:.0f} s"
             if why := self._applier.stall_reason:
                 error += f": {why}"
-        if error and silent_seconds >= STUCK_SECONDS and (way_out := self._applier.way_out):
-            error += f". {way_out}"
+        if error and silent_seconds >= STUCK_SECONDS and (stuck_advice := self._applier.stuck_advice):
+            error += f". {stuck_advice}"
         return error
 
     @property
@@ -114,7 +114,7 @@ class Watchdog:
             self._label,
             at,
             stuck_seconds,
-            f". {way_out}" if (way_out := self._applier.way_out) else "",
+            f". {stuck_advice}" if (stuck_advice := self._applier.stuck_advice) else "",
         )
         self._transfer_leadership(applied_index=at)
 

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from geraft.common.logs import Logger
 from geraft.common.versions import BIRTH_LEVEL, FEATURE_LEVELS
 from geraft.core.effects import Role
-from geraft.core.events import Born, StepBackAllowed
+from geraft.core.events import RecordBirth, StepBackAllowed
 from geraft.core.membership import Birth
 from geraft.core.messages import AppendEntries, OfferSnapshot, PeerMessage
 from geraft.core.raft import Raft
@@ -106,7 +106,7 @@ class FeatureLevels:
         raft = self._raft
         return raft.log.configuration.birth is None and raft.leadership is not None and self.level >= BIRTH_LEVEL
 
-    def heard(self, support: MemberSupport) -> None:
+    def record_support(self, support: MemberSupport) -> None:
         """Record the feature level that a member supports."""
         id, known = support.sender, self._members.get(support.sender)
         if known is not None:
@@ -154,7 +154,7 @@ class FeatureLevels:
             birth = replace(self._applied_birth(), identity=self.draw_identity())
             self._raise_to(min([self._agreed(leader.elected_by - {self._raft.id}), *levels]), birth.identity)
             if self.awaits_birth:  # this is the first identity in the log, so the birth is known before it is applied
-                self._driver.step(Born(birth=birth, index=self.raised_index))
+                self._driver.step(RecordBirth(birth=birth, index=self.raised_index))
 
     def _holds_no_writes(self, noop_index: int) -> bool:
         """Whether the log before this leader's first entry has only configurations and the no-ops of earlier
@@ -184,7 +184,7 @@ class FeatureLevels:
         if leader is None or self._raft.last_applied < leader.noop_index:
             return
         if self.awaits_birth and self._cluster_level() >= BIRTH_LEVEL:
-            self._driver.step(Born(birth=self._applied_birth()))
+            self._driver.step(RecordBirth(birth=self._applied_birth()))
         if self.level < self.allowed and self._others <= self._raft.peers.connected:
             self._raise_to(self._agreed(self._others), self.draw_identity())
 

@@ -117,7 +117,7 @@ class NodeLoop:
             QuiesceAnswer: lambda _: None,  # to an offer that was withdrawn
             WakeUp: lambda _: None,
             PeerConnected: self._take_connected,
-            MemberSupport: calls.levels.heard,
+            MemberSupport: calls.levels.record_support,
             EntryVerdict: calls.propose_verdict,
             NotifiedBatch: calls.topic_waits.notified,
             partial: lambda run: run(),

@@ -152,15 +152,15 @@ class Quiescence:
         if self.state is QuiescenceState.AWAKE:
             return items
         for item in sorted(items, key=_is_tick):  # if this process has paused, answers wait behind the tick
-            if self._ends(item):
+            if self._cancels_quiescence(item):
                 self.wake()
                 return items
         return []
 
-    def _ends(self, item: Any) -> bool:
+    def _cancels_quiescence(self, item: Any) -> bool:
         kind = type(item)
         if kind is QuiesceAnswer:
-            return self._answer_ends(item)
+            return self._answer_cancels_quiescence(item)
         if kind is HeartbeatReply and self.state is QuiescenceState.OFFERING and item.term == self._raft.term:
             self._step(item)  # reply to a heartbeat before the offer
             return not self._is_idle()
@@ -207,7 +207,7 @@ class Quiescence:
             self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, self._number)
         self._quiesce_if_all_accepted()
 
-    def _answer_ends(self, answer: QuiesceAnswer) -> bool:
+    def _answer_cancels_quiescence(self, answer: QuiesceAnswer) -> bool:
         if answer.number != self._number or answer.sender not in self._asked:
             return False  # to an earlier offer
         if not answer.quiescent:

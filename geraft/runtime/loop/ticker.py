@@ -151,7 +151,7 @@ class SharedTicker:
         at = self._wake_at[ticker] = monotonic() + seconds
         heapq.heappush(self._alarms, (at, self._count, ticker))
 
-    def _ring(self) -> None:
+    def _wake_due_nodes(self) -> None:
         now = monotonic()
         while self._alarms and self._alarms[0][0] <= now:
             at, _, ticker = heapq.heappop(self._alarms)
@@ -170,7 +170,7 @@ class SharedTicker:
                 self.pulse.beat(self.interval_seconds)
             gevent.sleep(self.interval_seconds)
             if self._alarms:
-                self._ring()
+                self._wake_due_nodes()
             for ticker in list(self._tickers):
                 try:
                     goes_on = ticker.tick()

@@ -6,7 +6,7 @@ report             fills in the status, and explains it
 status             NodeStatus and the other values of a status, and their protobuf records
 node_signals       which signals and log lines a node sends, and when
 signal_dispatcher  calls the receivers of signals on its own threads
-standing_signals   the signals that a receiver gets even if it connects late
+retained_signals   the signals that a receiver gets even if it connects late
 receiver_names     the names by which processes compare their receivers
 measurements       latencies, counts and trace spans
 """

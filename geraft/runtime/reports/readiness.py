@@ -69,10 +69,10 @@ class Readiness:
         raft = self._raft
         if raft.lost_data:
             return "this node has lost data that it had acknowledged, and has no vote"
-        lacks_vote = self.is_meant_to_vote and raft.standing.is_newcomer and not self._was_promoted()
+        lacks_vote = self.is_meant_to_vote and raft.store_membership.is_newcomer and not self._was_promoted()
         if lacks_vote and not self.vote_deferral:
             return "this node is joining, and has no vote yet"
-        if raft.leader_id and not raft.standing.is_counted:
+        if raft.leader_id and not raft.store_membership.is_counted:
             return "the leader has not confirmed the store of this node"
         return self.vote_deferral if lacks_vote else ""
 
@@ -80,7 +80,7 @@ class Readiness:
         raft = self._raft
         # A joint configuration still needs the old voters, so a deploy must not stop one of them yet.
         is_joint = bool(raft.configuration.outgoing)
-        is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
+        is_current = raft.commit_index >= max(raft.log.configuration_index, raft.store_membership.catch_up_index)
         if is_current and not is_joint and raft.was_promoted_by(raft.commit_index):
             self.is_meant_to_vote = False
         return not self.is_meant_to_vote
@@ -111,7 +111,7 @@ class Readiness:
         if (reason := self.vote_error) and reason != self.vote_deferral:
             return reason
         if not self._has_caught_up:
-            if applied_index < raft.standing.catch_up_index:
+            if applied_index < raft.store_membership.catch_up_index:
                 return "this node has not applied the log yet"
             self._has_caught_up = True
         return self._lasting_reason

@@ -72,7 +72,7 @@ class StatusReporter:
 
     # Recorded for reports
 
-    def heard(self, sender: str) -> None:
+    def record_contact(self, sender: str) -> None:
         """Record the time of a message from a member.
 
         Senders that are not members are ignored, because they could fill the memory with arbitrary ids.
@@ -102,13 +102,13 @@ class StatusReporter:
         level is too low.
         """
         parts = self._parts
-        if (wait := parts.entry.wait) is not None and wait.refused_by:
+        if (wait := parts.join_state.wait) is not None and wait.refused_by:
             return {wait.refused_by: wait.reason}
         excluded = parts.calls.levels.excluded if parts.raft.role is Role.LEADER else {}
         return {**self.refusals, **excluded} if excluded else self.refusals
 
     def why_no_leader(self) -> str:
-        entry = self._parts.entry
+        entry = self._parts.join_state
         wait = entry.wait
         reason = f"no leader: {wait.reason}" if wait is not None else explain_no_leader(self._parts.raft, self._peers())
         return f"{reason}; {entry.loopback_error}" if entry.loopback_error else reason
@@ -118,7 +118,11 @@ class StatusReporter:
         """The members according to the log. For a node that has not yet founded or joined a cluster, the listed
         members.
         """
-        return initial_configuration(self._listed) if self._parts.entry.is_undecided else self._parts.raft.configuration
+        return (
+            initial_configuration(self._listed)
+            if self._parts.join_state.is_undecided
+            else self._parts.raft.configuration
+        )
 
     @property
     def birth(self) -> Birth:
@@ -202,10 +206,10 @@ class StatusReporter:
             snapshot_error,
             parts.storage.warning,
         )
-        if parts.entry.wait is not None and not raft.leader_id:
+        if parts.join_state.wait is not None and not raft.leader_id:
             explanation = self.why_no_leader()
-        elif parts.entry.loopback_error:
-            explanation += f"; {parts.entry.loopback_error}"
+        elif parts.join_state.loopback_error:
+            explanation += f"; {parts.join_state.loopback_error}"
         is_quiescent = parts.quiescence is not None and parts.quiescence.quiescent
         if is_quiescent:
             explanation += "; is quiescent until there is something to do"
@@ -503,15 +507,15 @@ def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
     voters = configuration.voter_ids
     if raft.is_removed:
         return (
-            f"removed from the cluster as of entry {raft.standing.removed_at}: stop this node; to bring it back,"
-            " keep its files elsewhere, and start it over an empty store with join"
+            f"removed from the cluster as of entry {raft.store_membership.removed_at}: stop this node; to bring it"
+            " back, keep its files elsewhere, and start it over an empty store with join"
         )
     if not voters:
         return "no leader: this node is a member of no cluster yet"
     if raft.has_rival:
         return (
-            f"no leader: this node is a cluster of its own, but {raft.standing.rival_id} leads another one that has a"
-            f" member {raft.id} at this address. Each cluster may have writes that the other lacks, so"
+            f"no leader: this node is a cluster of its own, but {raft.store_membership.rival_id} leads another one"
+            f" that has a member {raft.id} at this address. Each cluster may have writes that the other lacks, so"
             ' keep this directory, and see "A new machine was first started alone" in docs/troubleshooting.md'
         )
     if raft.term >= INDEX_MAX:

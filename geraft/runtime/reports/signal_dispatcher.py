@@ -26,7 +26,7 @@ from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.receiver_names import Relay, receiver_names
-from geraft.runtime.reports.standing_signals import STANDING_SIGNALS, STATE_SIGNALS, StandingSignal
+from geraft.runtime.reports.retained_signals import RETAINED_SIGNALS, STATE_SIGNALS, RetainedSignal
 from geraft.runtime.reports.status import ReceiverStatus
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import fork_generation, monotonic, native_lock
@@ -58,7 +58,7 @@ CHECK_QUEUES = object()
 class _QueuedSignal(NamedTuple):
     signal: Signal
     fields: dict[str, Any]
-    standing: StandingSignal | None = None
+    retained: RetainedSignal | None = None
     follows_muted: bool = False
     """Whether the previous signal of this kind was muted. A merged range of indexes would include that signal."""
 
@@ -153,7 +153,7 @@ class SignalDispatcher:
         self.wake_node: Callable[[], object] = do_nothing
         """A function that makes a quiescent node tick. Any thread calls it."""
         self._sender = sender
-        self._standing: dict[Signal, StandingSignal] = {}  # for the node loop only
+        self._retained: dict[Signal, RetainedSignal] = {}  # for the node loop only
         self._with_late_receivers: set[Signal] = set()
         self._last_muted: set[Signal] = set()  # the kinds whose last signal was muted
         self._generation = fork_generation()
@@ -177,34 +177,34 @@ class SignalDispatcher:
         """Queue the signal, unless it is muted. Any thread; never blocks. Costs next to nothing without receivers."""
         if self.buffer.wanted or signal in STATE_SIGNALS:
             self.buffer.note(signal, fields)
-        standing = None
-        if signal in STANDING_SIGNALS:
-            standing = self._standing[signal] = StandingSignal(signal, fields)
+        retained = None
+        if signal in RETAINED_SIGNALS:
+            retained = self._retained[signal] = RetainedSignal(signal, fields)
         elif signal is signals.leader_lost:
-            self._standing.pop(signals.leader_confirmed, None)
+            self._retained.pop(signals.leader_confirmed, None)
         if not signal.receivers:
             return
         if signal.is_muted:
             self._last_muted.add(signal)
-            if standing is not None:
-                standing.skip_present_receivers()
+            if retained is not None:
+                retained.skip_present_receivers()
         else:
-            self._queue(_QueuedSignal(signal, fields, standing, signal in self._last_muted))
+            self._queue(_QueuedSignal(signal, fields, retained, signal in self._last_muted))
             self._last_muted.discard(signal)
 
     def serve_late_receivers(self, *, is_lease_guaranteed: bool) -> None:
-        """Queue the standing signals for receivers that have connected since. The node loop calls this at each tick.
+        """Queue the retained signals for receivers that have connected since. The node loop calls this at each tick.
 
         is_lease_guaranteed: whether a transfer of leadership would wait for the end of the exclusive lease. It does
         not while no receiver relies on that lease, so leader_confirmed waits until the core has learned of this one.
         """
         for signal in self._with_late_receivers.copy():
-            standing = self._standing.get(signal)
-            if signal is signals.leader_confirmed and standing is not None and not is_lease_guaranteed:
+            retained = self._retained.get(signal)
+            if signal is signals.leader_confirmed and retained is not None and not is_lease_guaranteed:
                 continue
             self._with_late_receivers.discard(signal)
-            if standing is not None:
-                self._queue(_QueuedSignal(signal, standing.fields, standing))
+            if retained is not None:
+                self._queue(_QueuedSignal(signal, retained.fields, retained))
 
     def _on_receiver_connected(self, signal: Signal, **_: object) -> None:
         if signal.is_muted:
@@ -314,7 +314,7 @@ class SignalDispatcher:
         """Start sending signals. threads: the kind of threads to use."""
         self._threads = threads
         self._generation = fork_generation()
-        for signal in STANDING_SIGNALS:
+        for signal in RETAINED_SIGNALS:
             signal.receiver_connected.connect(self._on_receiver_connected)
         self._thread.start(threads)
         self._thread.queue.put(CHECK_QUEUES)
@@ -375,7 +375,7 @@ class SignalDispatcher:
             except IndexError:
                 continue  # `send` has dropped it from the full queue
             for receiver in self._receivers_of(sending.signal):
-                if sending.standing is None or sending.standing.take_turn(receiver.function):
+                if sending.retained is None or sending.retained.mark_delivered(receiver.function):
                     queue.deliveries.append((receiver, sending))
         return bool(queue.deliveries)
 
@@ -467,7 +467,7 @@ class SignalBuffer:
         self.wanted = False
         self._wanted_until = 0.0
         self._guard = native_lock()  # protects the attributes below; held for a moment only
-        self._standing: dict[str, pb.Signal] = {}
+        self._retained: dict[str, pb.Signal] = {}
         self._kept: deque[pb.Signal] = deque(maxlen=KEPT_MAX)
         self._last = time.time_ns() // 1000
         """Number of the newest signal. Numbering starts at the time in microseconds, so it rises across restarts."""
@@ -480,7 +480,7 @@ class SignalBuffer:
         record = pb.Signal(name=name, fields=json.dumps(fields, default=repr), monotonic_seconds=time.monotonic())
         with self._guard:
             if signal in STATE_SIGNALS:
-                self._standing[name] = record
+                self._retained[name] = record
             self._last += 1
             if monotonic() > self._wanted_until:
                 self.wanted = False
@@ -507,7 +507,7 @@ class SignalBuffer:
                 self.wanted, self._wanted_until = True, now + wait_seconds + WANTED_SECONDS
                 missed = self._last - after
                 if not 0 <= missed <= len(self._kept):
-                    return pb.ReadSignalsRep(signals=self._standing.values(), last=self._last)
+                    return pb.ReadSignalsRep(signals=self._retained.values(), last=self._last)
                 if missed or now >= deadline:
                     return pb.ReadSignalsRep(signals=list(self._kept)[len(self._kept) - missed :], last=self._last)
                 self._waiting.append(waiter)

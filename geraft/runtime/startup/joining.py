@@ -157,7 +157,7 @@ class ClusterJoin:
             if left <= 0 or self._life.stop_wanted:
                 raise JoinRefused(f"{self._id} could not join in time: {reason}")
             try:
-                seeds.fulfil(seed, admin_request, self._parts.identity.cluster_id, min(left, ADD_SECONDS))
+                seeds.send_admin_request(seed, admin_request, self._parts.identity.cluster_id, min(left, ADD_SECONDS))
                 break
             except (MembershipRefused, AccessDenied) as error:
                 raise JoinRefused(str(error)) from None
@@ -166,7 +166,7 @@ class ClusterJoin:
                 sleep(SEED_PAUSE_SECONDS)
         while not self._parts.raft.leader_id and not self._life.stop_wanted:
             if monotonic() > deadline or self._life.phase is not Phase.RUNNING:
-                if cause := self._parts.entry.loopback_error:
+                if cause := self._parts.join_state.loopback_error:
                     raise JoinRefused(f"{self._id} was added as a learner, but {cause}")
                 raise JoinRefused(
                     f"{self._id} was added as a learner, but the leader does not reach it at {address}: correct"
@@ -190,10 +190,12 @@ class ClusterJoin:
             member = raft.configuration.members.get(self._id)
             partner: str | None = None
             try:
-                is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
+                is_current = raft.commit_index >= max(
+                    raft.log.configuration_index, raft.store_membership.catch_up_index
+                )
                 is_voter = self._id in raft.configuration.voter_ids
                 lacks_granted_vote = promoted_after == raft.log.configuration_index and not is_voter
-                if raft.standing.is_newcomer and not (raft.was_member and is_current):
+                if raft.store_membership.is_newcomer and not (raft.was_member and is_current):
                     sleep(CATCH_UP_POLL_SECONDS)
                 elif raft.is_removed:  # a later entry, which the node has yet to receive, may add it again
                     sleep(SETTLE_PAUSE_SECONDS)
@@ -222,7 +224,7 @@ class ClusterJoin:
                 else:
                     self._parts.readiness.is_meant_to_vote = False
                     deferral.end()
-                    if raft.standing.is_newcomer:
+                    if raft.store_membership.is_newcomer:
                         self._parts.log_writer.queue.put(mark.clear)
                     if self._outdated_mark is not None:
                         self._parts.log_writer.queue.put(self._outdated_mark.clear)
@@ -255,7 +257,7 @@ class ClusterJoin:
             return self._id not in raft.configuration.voter_ids
         if self._spec.learner or raft.was_promoted_by(raft.log.last_entry.index):
             return False
-        if raft.standing.is_newcomer or self._joins_in_this_run:
+        if raft.store_membership.is_newcomer or self._joins_in_this_run:
             return True
         for _, configuration in reversed(list(raft.log.configurations)):
             if self._id in configuration.voter_ids:
@@ -292,7 +294,7 @@ class ClusterJoin:
             try:
                 seeds = self._seeds()
                 self._check_own_cluster(seeds, address)
-                seeds.fulfil(address, admin_request, self._parts.identity.cluster_id, ADD_SECONDS)
+                seeds.send_admin_request(address, admin_request, self._parts.identity.cluster_id, ADD_SECONDS)
             except MembershipRefused:
                 raise
             except GeraftError as reason:

@@ -16,7 +16,7 @@ from geraft.core.entries import Ballot
 from geraft.core.events import Found, NewcomerMarkChanged
 from geraft.core.founding import Applicant, Enter, Request, Wait, next_move
 from geraft.core.membership import RemoveServer
-from geraft.core.standing import Standing
+from geraft.core.store_validation import ServerReport
 from geraft.errors import AccessDenied, ConfigError, GeraftError, StorageFailed, Unreachable
 from geraft.names import printable
 from geraft.runtime.startup.node_components import NodeComponents
@@ -68,29 +68,31 @@ class ListedEntry:
         self._seeds = seeds
         self._set_addresses = set_addresses
         self._others = {id: address for id, address in sorted(self._own.listed.items()) if id != spec.id}
-        if parts.entry.is_undecided:
-            parts.entry.wait = self._move({}, {id: Unreachable("no answer") for id in self._others})
+        if parts.join_state.is_undecided:
+            parts.join_state.wait = self._move({}, {id: Unreachable("no answer") for id in self._others})
         elif not parts.raft.configuration.voters:
             set_addresses(self._others)  # the first thing to arrive may be the offer of a snapshot
 
     def run(self) -> None:
         """Block until the node is a founder, or until its log has the entry that added it as a learner."""
         parts, began_at, warned = self._parts, monotonic(), None
-        while parts.entry.is_undecided or (parts.raft.standing.is_newcomer and not parts.raft.was_member):
-            wait = parts.entry.wait = self._move(*self._ask())
+        while parts.join_state.is_undecided or (parts.raft.store_membership.is_newcomer and not parts.raft.was_member):
+            wait = parts.join_state.wait = self._move(*self._ask())
             waited_seconds = monotonic() - began_at
             if wait is not None and wait != warned and (wait.refused_by or waited_seconds > QUIET_SECONDS):
                 warned = wait
                 log.warning("%s has an empty store, and waits: %s", self._label, wait.reason)
             gevent.sleep(min(max(waited_seconds / 20, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX))
-        parts.entry.wait = None
+        parts.join_state.wait = None
 
-    def _move(self, answers: dict[str, Standing], errors: Mapping[str, Exception]) -> Wait | None:
+    def _move(self, answers: dict[str, ServerReport], errors: Mapping[str, Exception]) -> Wait | None:
         """Carry out the action that follows from a round of answers.
 
         Return None if that made progress. Otherwise return a Wait with the reason.
         """
-        move = next_move(self._own, answers, "" if self._parts.entry.is_undecided else self._parts.identity.cluster_id)
+        move = next_move(
+            self._own, answers, "" if self._parts.join_state.is_undecided else self._parts.identity.cluster_id
+        )
         decided = {id for id, answer in answers.items() if not answer.is_undecided}
         self._own = replace(self._own, seen_decided=self._own.seen_decided | decided)
         if isinstance(move, Enter):
@@ -106,10 +108,10 @@ class ListedEntry:
         denied = next((id for id, error in errors.items() if isinstance(error, AccessDenied | ConfigError)), "")
         return Wait(printable(f"{wait.reason} ({silent})" if silent else wait.reason), wait.refused_by or denied)
 
-    def _ask(self) -> tuple[dict[str, Standing], dict[str, Exception]]:
+    def _ask(self) -> tuple[dict[str, ServerReport], dict[str, Exception]]:
         """Return the answer or the error of each other listed member, by id."""
-        replies = self._seeds.standings(self._others.values(), self._spec.has_other_name)
-        answers: dict[str, Standing] = {}
+        replies = self._seeds.server_reports(self._others.values(), self._spec.has_other_name)
+        answers: dict[str, ServerReport] = {}
         errors: dict[str, Exception] = {}
         for id, address in self._others.items():
             reply = replies[address]
@@ -131,11 +133,13 @@ class ListedEntry:
                 f" correct its id or address; if only calls to itself are blocked, run geraft remove-server {own.id}"
             )
             return Wait(reason, request.via)
-        if not self._parts.raft.standing.is_newcomer:
+        if not self._parts.raft.store_membership.is_newcomer:
             self._mark_as_newcomer(True)
         admin_request = MembershipRequest(request.change, monotonic() + REQUEST_SECONDS)
         try:
-            self._seeds.fulfil(self._own.listed[request.via], admin_request, request.cluster_id, REQUEST_SECONDS)
+            self._seeds.send_admin_request(
+                self._own.listed[request.via], admin_request, request.cluster_id, REQUEST_SECONDS
+            )
         except GeraftError as error:
             what = f"remove the earlier {self._own.id}" if replaces else "add this node"
             return Wait(f"cluster {request.cluster_id} does not {what} yet: {error}")
@@ -153,8 +157,8 @@ class ListedEntry:
 
     def _enter(self, enter: Enter) -> None:
         parts = self._parts
-        if parts.entry.is_undecided:
-            if parts.raft.standing.is_newcomer and self._own.id in enter.configuration.voter_ids:
+        if parts.join_state.is_undecided:
+            if parts.raft.store_membership.is_newcomer and self._own.id in enter.configuration.voter_ids:
                 self._mark_as_newcomer(False)  # the mark is from an earlier request, which had no effect
             identity = parts.identity._replace(cluster_id=enter.cluster_id)
             if identity != parts.identity:
@@ -162,7 +166,7 @@ class ListedEntry:
                 parts.identity = identity
             if enter.is_first:
                 parts.events.put(Found(configuration=enter.configuration))  # ahead of every message of a member
-            parts.entry.is_undecided = False
+            parts.join_state.is_undecided = False
             log.info("%s %s cluster %s", self._label, "founds" if enter.is_first else "joins", enter.cluster_id)
         if not enter.is_first:
             members = enter.configuration.members

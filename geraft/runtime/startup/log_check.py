@@ -16,7 +16,7 @@ from typing import TypeVar
 from geraft.app import DiskRaftApp
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
-from geraft.core.standing import Standing
+from geraft.core.store_validation import ServerReport
 from geraft.errors import StorageCorrupt, StorageForeign
 from geraft.runtime.extension import AppFiles
 from geraft.runtime.log_io import read_log
@@ -175,8 +175,8 @@ class LogCheck:
         until = monotonic() + min(time_limits.member_other_leader_seconds, self._start.left() / 2)
         while addresses and not self._has_found_leader and monotonic() < until:
             timeout_seconds = min(time_limits.member_standing_seconds, self._start.left())
-            replies = self._seeds().standings(addresses, self._spec.has_other_name, timeout_seconds)
-            answers = [reply for reply in replies.values() if isinstance(reply, Standing)]
+            replies = self._seeds().server_reports(addresses, self._spec.has_other_name, timeout_seconds)
+            answers = [reply for reply in replies.values() if isinstance(reply, ServerReport)]
             self._has_found_leader = any(one.shows_leader and one.leader_id != self._spec.id for one in answers)
             if not self._has_found_leader:
                 sleep(PAUSE_SECONDS)

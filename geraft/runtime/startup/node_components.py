@@ -59,7 +59,7 @@ from geraft.runtime.snapshots.fetch_room import FetchRoom
 from geraft.runtime.snapshots.snapshot_manager import PeriodicFold, SnapshotManager
 from geraft.runtime.space_reclaimer import SpaceReclaimer
 from geraft.runtime.startup.app_check import AppCheck
-from geraft.runtime.startup.entry_state import EntryState
+from geraft.runtime.startup.join_state import JoinState
 from geraft.runtime.startup.resume import (
     StoreOpener,
     edited_index_at_start,
@@ -127,7 +127,7 @@ class NodeComponents:
         self.app_check = AppCheck(app, extension, storage, label)
         self.storage = storage
         self.label = label
-        self.entry = EntryState()
+        self.join_state = JoinState()
         self.quiescence: Quiescence | None = None
         self._settings = settings
         self.clock = clock

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from geraft.common.logs import Logger
-from geraft.core.standing import Standing
+from geraft.core.store_validation import ServerReport
 from geraft.errors import StorageFailed
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.settings import NodeSpec
@@ -61,8 +61,8 @@ class VoteDeferral:
         if not self._applies or voters % 2 == 0:  # one more voter then leaves the size of the majority as it is
             return ""
         # This comes before the question, so that of two learners that ask at once, at least one finds the other.
-        parts.entry.seeks_partner = parts.log_writer.run(self._will_last, DISK_SECONDS, _hangs)
-        if not parts.entry.seeks_partner:
+        parts.join_state.seeks_partner = parts.log_writer.run(self._will_last, DISK_SECONDS, _hangs)
+        if not parts.join_state.seeks_partner:
             self._defer(ONLY_COMMANDS)
             return None
         if voters > 1:
@@ -75,7 +75,7 @@ class VoteDeferral:
     def end(self) -> None:
         """Note that the node no longer waits for its first vote."""
         parts = self._parts
-        parts.entry.seeks_partner = False
+        parts.join_state.seeks_partner = False
         if self._is_marked:
             parts.log_writer.queue.put(self._mark.clear)
             if self._spec.id in parts.raft.configuration.voter_ids:
@@ -86,10 +86,10 @@ class VoteDeferral:
         learners = [one for one in self._parts.raft.configuration.learners if one.id != self._spec.id]
         if not learners:
             return None
-        answers = self._seeds().standings([one.address for one in learners], self._spec.has_other_name)
+        answers = self._seeds().server_reports([one.address for one in learners], self._spec.has_other_name)
         for learner in learners:
             answer = answers[learner.address]
-            if isinstance(answer, Standing) and answer.seeks_partner and answer.store_id == learner.store_id:
+            if isinstance(answer, ServerReport) and answer.seeks_partner and answer.store_id == learner.store_id:
                 return learner.store_id
         return None
 

@@ -13,7 +13,7 @@ hashes           the share of a structure in the hash of the state
 own_code         the boundary between the structures and the commands of a subclass
 name_clashes     warns about a subclass that uses the name of an internal method
 copies           copies of values that share nothing mutable with the original
-loans            the values that a command of a subclass shares with the structures until it ends
+value_sharing    the values that a command of a subclass shares with the structures until it ends
 large_values     large lists and dicts among these values, of which only the used items are copied
 handle           StructureHandle, the base class of all handles
 repeated_writes  selects exactly-once writes where the store supports them

@@ -1,5 +1,5 @@
 """Deep copies of values. A copy equals the value as a snapshot would restore it, and shares nothing mutable with its
-original. loans.py decides which values the command of a subclass gets as copies.
+original. value_sharing.py decides which values the command of a subclass gets as copies.
 """
 
 from __future__ import annotations

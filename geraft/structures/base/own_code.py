@@ -4,7 +4,7 @@ the stored values. Such code is a user's subclass of Structures, or a test.
 If such code and a structure referred to the same value, the code could change the value in place without a snapshot or
 state hash noticing. After a restart the two would also no longer share the value. Values are therefore copied when they
 cross the boundary, just as remote callers get copies. The exceptions are the commands of a subclass, and its
-time_passed(), __init__() and restore(): they share values with the structures until they return (loans.py).
+time_passed(), __init__() and restore(): they share values with the structures until they return (value_sharing.py).
 
 The app calls `Method.run` with arguments that it has just decoded, and encodes the result at once, so it needs no
 copies. Python code calls `Method.function`. The copies are therefore made in `function`, and add no cost to the calls
@@ -21,7 +21,7 @@ from typing import Any
 from geraft.errors import ArgumentRefused, Refused
 from geraft.objects.methods import Method
 from geraft.structures.base.copies import IMMUTABLE, copy_argument, copy_value
-from geraft.structures.base.loans import Loans
+from geraft.structures.base.value_sharing import ValueSharing
 
 IS_WRAPPED = "_geraft_is_own_command"
 
@@ -83,7 +83,7 @@ def _with_copies(method: Method[..., Any]) -> Callable[..., Any]:
 
 
 def _as_own_command(run: Callable[..., Any], *, is_entry: bool = True) -> Callable[..., Any]:
-    """Wrap a method of a user's subclass, so that its sharing of values (loans.py) begins and ends with each call.
+    """Wrap a method of a user's subclass, so that its ValueSharing begins and ends with each call.
 
     is_entry: True if the method applies an entry of the log; False if it creates or restores the object.
     """
@@ -97,15 +97,15 @@ def _as_own_command(run: Callable[..., Any], *, is_entry: bool = True) -> Callab
             return run(state, *args, **kwargs)
         if state._geraft_initial_attributes is None and is_entry:
             state._geraft_initial_attributes = frozenset(vars(state))
-        loans = Loans(state, state.context.feature_level if is_entry else 1)
-        state._geraft_loans, state._geraft_windows = loans, {}
+        sharing = ValueSharing(state, state.context.feature_level if is_entry else 1)
+        state._geraft_loans, state._geraft_windows = sharing, {}
         try:
             try:
                 result = run(state, *args, **kwargs)
             except Refused:  # after other errors the app discards the state
-                loans.end()
+                sharing.end()
                 raise
-            loans.end()
+            sharing.end()
             return result
         except ArgumentRefused as error:
             if not state.context._on_node:

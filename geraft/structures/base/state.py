@@ -31,10 +31,10 @@ from geraft.structures.base.hashes import (
     make_item_hash,
 )
 from geraft.structures.base.levels import level_of
-from geraft.structures.base.loans import Loans
 from geraft.structures.base.own_code import add_boundary, is_built_in
 from geraft.structures.base.pages import KeyWindow
 from geraft.structures.base.snapshots import BEGIN, FORMAT, FrozenAttributes, StructuresSnapshot
+from geraft.structures.base.value_sharing import ValueSharing
 from geraft.structures.base.wrong_kind import wrong_kind
 from geraft.watches.changes import KeyChanges
 from geraft.watches.listener import TopicListener, listener_of
@@ -234,7 +234,7 @@ class StructureState(ReplicatedObject):
     """The number of commands that have deleted from caches, from FILLS_LEVEL on."""
     _geraft_last_deletions: dict[int, int] | None = None
     """For each bucket of deletions.py, _geraft_deletion_count after its last deletion; None before the first one."""
-    _geraft_loans: Loans | None = None
+    _geraft_loans: ValueSharing | None = None
     """The values that a running command of a subclass shares with the structures; None while none runs."""
     _geraft_windows: dict[Structure, list[KeyWindow]] | None = None
     """The KeyWindows of the running command of a subclass, by structure; None while no such command runs."""

@@ -219,14 +219,14 @@ class ClaimCommands(LeaseCommands):
             raise Refused(f"the {kind} {name!r} is for {held.limit} at a time as long as it is in use, not for {limit}")
         if not held.claim_status(claim):
             held.add(self, claim, exclusive, about)
-        standing = held.claim_status(claim)
-        if standing is WAITING and not wait:
+        status = held.claim_status(claim)
+        if status is WAITING and not wait:
             del held.waiting[claim]
             self._drop_if_empty(name)
             return GONE
-        if standing is not BROKEN:
+        if status is not BROKEN:
             self._set_deadline(name, claim, seconds)
-        return standing
+        return status
 
     @command
     def barrier_break(self, name: str, parties: int) -> None:

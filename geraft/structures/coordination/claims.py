@@ -230,22 +230,22 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
         def look() -> bool | None:
             if lease.token is None and not lease.gone:
-                standing = call_store(store.claim_standing, lease.name, lease.claim)
-                if len(standing) == 2:
-                    lease.token = Token(*standing)
-                elif standing != WAITING:
+                status = call_store(store.claim_standing, lease.name, lease.claim)
+                if len(status) == 2:
+                    lease.token = Token(*status)
+                elif status != WAITING:
                     lease.gone = True
             return True if lease.token is not None or lease.gone else None
 
         if not wait_for(look, claim_topic(lease.name, lease.claim), deadline, self.store):
             try:
-                standing = call_store(self.store.claim_end, lease.name, lease.claim, True)
+                status = call_store(self.store.claim_end, lease.name, lease.claim, True)
             except (NothingHappened, OutcomeUnknown):
-                standing = []
-            if len(standing) < 2:
+                status = []
+            if len(status) < 2:
                 self._renewer.end(lease)
                 return False
-            lease.token = Token(*standing)  # it was granted at the last moment
+            lease.token = Token(*status)  # it was granted at the last moment
         return True if lease.holds else None
 
     def _give_back(self, lease: Lease) -> None:
@@ -268,11 +268,11 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
             return call_store(self.store.claim_end, lease.name, lease.claim, False)
 
         try:
-            standing = retry_idempotent(end, monotonic() + RELEASE_SECONDS)
+            status = retry_idempotent(end, monotonic() + RELEASE_SECONDS)
         except (NothingHappened, OutcomeUnknown):
             self._renewer.end(lease)
             return
-        if not standing and attempts == 1:  # a repeated attempt may find the claim ended by an earlier one
+        if not status and attempts == 1:  # a repeated attempt may find the claim ended by an earlier one
             raise LeaseLost(
                 f"the {self.kind} {self.name!r} was lost before it was released: its lease ended, or it was deleted"
             )

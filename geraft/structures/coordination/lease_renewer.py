@@ -338,15 +338,15 @@ class LeaseRenewer:
         asked_at = monotonic()
         due = self._with_their_groups(due)
         claims, tokens = [(one.name, one.claim, one.seconds) for one in due], [one.token for one in due]
-        standings: Iterable[ClaimStatus | None]
+        statuses: Iterable[ClaimStatus | None]
         may_recover = True
         lost: Counter[tuple[str, str, bool]] = Counter()
         try:
-            standings = self._send_renewal(due, claims, tokens)
+            statuses = self._send_renewal(due, claims, tokens)
         except GeraftError as error:
             log.info("%d leases could not be renewed, trying again: %s", len(due), error)
-            standings, may_recover = [None] * len(due), is_outage(error)
-        for lease, (_, _, seconds), token, status in zip(due, claims, tokens, standings, strict=True):
+            statuses, may_recover = [None] * len(due), is_outage(error)
+        for lease, (_, _, seconds), token, status in zip(due, claims, tokens, statuses, strict=True):
             # After the end of the lease, a delayed take may have used its claim for another message.
             held = token if status == WAITING else lease.token
             if status is None:

@@ -65,16 +65,16 @@ class LeaseCommands(StructureState):
         """Renew claims, each given as its name, its id and the duration of its lease from now on."""
         for _, _, seconds in claims:
             check_seconds(seconds)
-        standings = []
+        statuses = []
         for name, claim, seconds in claims:
             held = self._leased(name)
-            standing = GONE if held is None else held.claim_status(claim)
-            if held is not None and standing is not GONE and standing is not BROKEN:
+            status = GONE if held is None else held.claim_status(claim)
+            if held is not None and status is not GONE and status is not BROKEN:
                 is_shorter = self.context.elapsed_seconds + seconds < held.deadlines.get(claim, 0.0)
                 if not is_shorter or self.context.feature_level < EXTENDING_LEVEL:
                     self._set_deadline(name, claim, seconds)
-            standings.append(standing)
-        return standings
+            statuses.append(status)
+        return statuses
 
     @command
     def claims_renew_in_groups(
@@ -113,11 +113,11 @@ class LeaseCommands(StructureState):
         if_waiting: end the claim only if it is still waiting.
         """
         held = self._leased(name)
-        standing = GONE if held is None else held.claim_status(claim)
-        if held is not None and standing is not GONE and (standing is WAITING or not if_waiting):
+        status = GONE if held is None else held.claim_status(claim)
+        if held is not None and status is not GONE and (status is WAITING or not if_waiting):
             held.remove(self, name, claim)
             self._drop_if_empty(name)
-        return standing
+        return status
 
     @query
     def claim_standing(self, name: str, claim: bytes) -> ClaimStatus:

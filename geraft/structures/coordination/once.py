@@ -390,16 +390,16 @@ class Once(StructureHandle[OnceCommands]):
         while True:
             Waiter().wait(random.uniform(0, pause_seconds))
             last, running, unfinished = retry_idempotent(lambda: call_store(local.once_slots, self.name), deadline)
-            standing = GONE
+            status = GONE
             # Most processes find the slot taken, and write nothing. `last` omits the slots that were taken too early.
             if not is_taken(last, slot, apart_seconds) and slot not in (*running, *unfinished):
-                standing, lease = self._take(store.once_take_later, slot, deadline, apart_seconds, running_max)
-            if standing != WAITING:
+                status, lease = self._take(store.once_take_later, slot, deadline, apart_seconds, running_max)
+            if status != WAITING:
                 break
             if monotonic() > deadline:
                 raise Refused(f"{moment} is yet to come by the clock of the cluster: correct the clock of this machine")
             pause_seconds = min(2 * pause_seconds, 1.0)
-        if standing == GONE:
+        if status == GONE:
             yield None
             return
         with self._held(slot, lease) as held:
@@ -424,15 +424,15 @@ class Once(StructureHandle[OnceCommands]):
                 return None
         deadline = monotonic() + self._lease_seconds
         if self._again:
-            standing, lease = self._take(self.store.once_take, slot, deadline)
+            status, lease = self._take(self.store.once_take, slot, deadline)
         else:  # once_take would repeat the slot if another process has left it unfinished since the query
-            standing, lease = self._take(self.store.once_take_later, slot, deadline, 0.0, 0)
-        if standing == WAITING:  # the clock of this machine is ahead of the cluster's
+            status, lease = self._take(self.store.once_take_later, slot, deadline, 0.0, 0)
+        if status == WAITING:  # the clock of this machine is ahead of the cluster's
             self._sleep(random.uniform(0, self._pause_seconds))
             self._pause_seconds = min(2 * self._pause_seconds, CLOCK_CHECK_SECONDS)
             return None
         self._pause_seconds = JITTER_SECONDS
-        if standing != GONE:
+        if status != GONE:
             return slot, lease
         self._passed = max(self._passed, slot)
         self._sleep(random.uniform(0, JITTER_SECONDS))  # the queried node lags
@@ -446,10 +446,10 @@ class Once(StructureHandle[OnceCommands]):
 
         def take() -> ClaimStatus:
             asked_at = monotonic()
-            standing = call_store(command, self.name, slot, lease.claim, lease.seconds, *conditions)
-            if len(standing) == 2:
-                lease.renewed(asked_at, standing)
-            return standing
+            status = call_store(command, self.name, slot, lease.claim, lease.seconds, *conditions)
+            if len(status) == 2:
+                lease.renewed(asked_at, status)
+            return status
 
         try:
             return retry_idempotent(take, deadline), lease

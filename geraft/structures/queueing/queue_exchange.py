@@ -64,8 +64,8 @@ class ExchangeCommands(TransactionCommands):
         places += [place for place, (name, *_) in enumerate(wanted) if self._has_ready(name)]
         if not places:
             take = commands.queue_take.run
-            standings = [take(self, name, claims[0], *limits, wait_seconds) for name, claims, *limits in wanted]
-            return is_held, NOWHERE, standings
+            statuses = [take(self, name, claims[0], *limits, wait_seconds) for name, claims, *limits in wanted]
+            return is_held, NOWHERE, statuses
         for name, claims, *_ in wanted[: places[0]] + wanted[places[0] + 1 :]:
             commands.claim_end.run(self, name, claims[0])
         name, claims, *limits = wanted[places[0]]

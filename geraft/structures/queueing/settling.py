@@ -37,7 +37,7 @@ class Carrier(Protocol):
         """Return whether the worker keeps retrying an acknowledgement while the cluster does not answer."""
 
 
-class Held(Protocol):
+class TakenMessage(Protocol):
     """A taken message: the attributes of a Message that this module uses."""
 
     is_settled: bool
@@ -51,7 +51,7 @@ class Held(Protocol):
     def _claim(self) -> Claim: ...
 
 
-M = TypeVar("M", bound=Held)
+M = TypeVar("M", bound=TakenMessage)
 
 
 def through_outage(call: Callable[[], R], waits: Callable[[], bool]) -> R:
@@ -130,21 +130,21 @@ def _send_acknowledgements(
         if transaction is not None:
             return call_store(store.queues_exchange, claims, *transaction.parts(), [], 0)[0]
     except FeatureLevelTooLow:
-        standing = store.with_options(consistency="linearizable").claim_standing
-        if transaction is not None and all(standing(*claim) for claim in claims) and not transaction.commit_in_steps():
+        status_of = store.with_options(consistency="linearizable").claim_standing
+        if transaction is not None and all(status_of(*claim) for claim in claims) and not transaction.commit_in_steps():
             return None
     if len(claims) == 1:
         return [call_store(store.queue_acknowledge, *claims[0])]
     return call_store(store.queue_acknowledge.many, claims)
 
 
-def release_all(messages: Sequence[Held], delay_seconds: float) -> None:
+def release_all(messages: Sequence[TakenMessage], delay_seconds: float) -> None:
     """Return unprocessed messages of one cluster in one log entry."""
     check_seconds(delay_seconds)
     return_all(messages, lambda store: release_claims(store, [message._claim for message in messages], delay_seconds))
 
 
-def return_all(messages: Sequence[Held], write: Callable[[ExchangeCommands], object]) -> None:
+def return_all(messages: Sequence[TakenMessage], write: Callable[[ExchangeCommands], object]) -> None:
     """Stop renewing the leases of the messages, and call `write` to return the messages to their queues. If that
     call fails, the leases are ended in the background."""
     store = messages[0].queue.store

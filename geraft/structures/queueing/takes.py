@@ -131,7 +131,7 @@ class Take:
         if is_held is None:
             self._is_unsure = was_unsure
             return is_held
-        self._leave_line()
+        self._drop_waiting_claims()
         if place != NOWHERE:
             self._keep(place, answers, asked_at)
         else:
@@ -203,11 +203,11 @@ class Take:
             # The lease counts from this process's last write for the claim, which precedes the assignment in the log.
             # The time of a read proves nothing: an entry gets its time before it is applied.
             if len(answers[place] or ()) > 1 and lease.holds and not self._may_be_overtaken:
-                standing, value, attempt = answers[place]
-                lease.granted(standing, self._queues[place].lease_seconds)
+                status, value, attempt = answers[place]
+                lease.granted(status, self._queues[place].lease_seconds)
                 self.found = [Taken(self._queues[place], lease, value, attempt)]
                 del self._waiting[place]
-                for other in self._leave_line():
+                for other in self._drop_waiting_claims():
                     renewer_of(self._store).end(other)
                 return False
         return has_ready or any(answers[place] != WAITING or lease.gone for place, lease in self._waiting.items())
@@ -235,14 +235,14 @@ class Take:
             if answer is None:
                 surplus.append(lease)
             elif answer:
-                standing, value, attempt = answer
-                lease.renewed(asked_at, standing)
+                status, value, attempt = answer
+                lease.renewed(asked_at, status)
                 self.found.append(Taken(queue, lease, value, attempt))
                 renewer_of(queue.store).add(lease, self)
         if surplus:
             end_now(queue.store, surplus)
 
-    def _leave_line(self) -> list[Lease]:
+    def _drop_waiting_claims(self) -> list[Lease]:
         """Stop renewing the waiting claims, and return them."""
         leases = list(self._waiting.values())
         for lease in leases:

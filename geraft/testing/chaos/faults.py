@@ -27,7 +27,7 @@ MEND_SECONDS = 60.0
 
 
 @dataclass(kw_only=True)
-class Played:
+class InjectedFault:
     """The record of a fault that was injected, or whose injection failed. Times are those of time.monotonic()."""
 
     fault: Fault
@@ -50,7 +50,7 @@ class Played:
 
 
 @dataclass
-class Player:
+class FaultRunner:
     """Injects the faults of a plan, each in its own thread.
 
     report: called with a message when a fault begins and when it ends. ending: set this event to end all faults early.
@@ -59,7 +59,7 @@ class Player:
     cluster: LinkedCluster | NamespacedCluster
     began: float
     report: Callable[[str], None]
-    played: list[Played] = field(default_factory=list)
+    played: list[InjectedFault] = field(default_factory=list)
     ending: threading.Event = field(default_factory=threading.Event)
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _in_hand: set[str] = field(default_factory=set)
@@ -83,11 +83,11 @@ class Player:
             return node in self._in_hand
 
     @property
-    def under_way(self) -> list[Played]:
+    def under_way(self) -> list[InjectedFault]:
         return [played for played in self.played if not played.ended]
 
     def _play(self, fault: Fault) -> None:
-        played = Played(fault=fault, affected=(), leader=self._leader(), began=time.monotonic())
+        played = InjectedFault(fault=fault, affected=(), leader=self._leader(), began=time.monotonic())
         try:
             with self._chosen(fault, played.leader) as affected:
                 played.affected = tuple(affected)
@@ -129,7 +129,7 @@ class Player:
                 with self._lock:
                     self._in_hand.difference_update(affected)
 
-    def _do(self, fault: Fault, affected: list[str], played: Played) -> None:
+    def _do(self, fault: Fault, affected: list[str], played: InjectedFault) -> None:
         cluster, links, rng = self.cluster, self.cluster.links, random.Random(fault.draw)
         others = sorted(set(cluster.members) - set(affected))
         outgoing = [(node, other) for node in affected for other in others]
@@ -215,7 +215,7 @@ class Player:
             case kind:
                 raise ValueError(f"unknown kind of fault: {kind}")
 
-    def _ask(self, played: Played, what: Callable[[Client], object]) -> None:
+    def _ask(self, played: InjectedFault, what: Callable[[Client], object]) -> None:
         """Make a request to the cluster. An error is recorded and not raised, because faults may make the request
         fail."""
         try:
@@ -224,7 +224,7 @@ class Player:
         except GeraftError as error:
             played.refused.append(f"{type(error).__name__}: {error}")
 
-    def _take_snapshots(self, played: Played, addresses: list[str]) -> None:
+    def _take_snapshots(self, played: InjectedFault, addresses: list[str]) -> None:
         def take_all(client: Client) -> None:
             for address in addresses:
                 client.take_snapshot(address, timeout_seconds=ADMIN_SECONDS)

@@ -17,7 +17,7 @@ from geraft.errors import GeraftError
 from geraft.kv import decode_pairs, list_pairs
 from geraft.testing.certificates import DAY, Certificates
 from geraft.testing.chaos.callers import END_FILE, Load, OutsideCallers
-from geraft.testing.chaos.faults import Played, Player
+from geraft.testing.chaos.faults import FaultRunner, InjectedFault
 from geraft.testing.chaos.history import Journal, Seen, read_journal, write_history
 from geraft.testing.chaos.plan import BY_LINKS_ONLY, KINDS, Fault, make_plan
 from geraft.testing.cluster import LinkedCluster, NamespacedCluster
@@ -242,7 +242,7 @@ class Chaos:
         """
         self._began = time.monotonic()
         outside = OutsideCallers(list(cluster.members.values()), self._load(self.setting.callers), cluster.credentials)
-        player = Player(cluster, self._began, self._report)
+        player = FaultRunner(cluster, self._began, self._report)
         playing = threading.Thread(target=player.play, args=(self.plan,), name="the plan")
         playing.start()
         reported_at = 0.0
@@ -290,7 +290,9 @@ class Chaos:
     def _report(self, what: str) -> None:
         self._print(f"{self._now():6.1f} s  {what}")
 
-    def _complain(self, cluster: LinkedCluster | NamespacedCluster, player: Player, outside: OutsideCallers) -> bool:
+    def _complain(
+        self, cluster: LinkedCluster | NamespacedCluster, player: FaultRunner, outside: OutsideCallers
+    ) -> bool:
         """Record failures from which the run can't recover, and return whether there are any."""
         complaints = self.outcome.complaints
         complaints += [f"a caller outside ended: {error!r}" for error in outside.errors]
@@ -369,7 +371,7 @@ class Chaos:
             path.write_text(_in_order(calls, int(self._began * 1e9)))
             outcome.complaints.append(f"all calls of key {report.key!r} stand in {path}")
 
-    def _row(self, played: Played, following: float, gaps: Sequence[tuple[float, float]]) -> FaultResult:
+    def _row(self, played: InjectedFault, following: float, gaps: Sequence[tuple[float, float]]) -> FaultResult:
         end = max(played.ended, min(played.ended + SHADOW_SECONDS, following - SHADOW_SECONDS / 10))
         return FaultResult(
             what=str(played),

@@ -383,7 +383,7 @@ class Simulation(World):
         self.rage(self.seconds)
         if self.faults.members:
             self.calls_per_second = 1.0  # some of these clusters are so slow that no server could catch up with more
-            self.wait_until(self._reunite, REUNITE_SECONDS)
+            self.wait_until(self._request_all_as_voters, REUNITE_SECONDS)
         if self.later_faults is not None:
             self.wait_until(self.later_faults.release_quarantined, RENEWAL_SECONDS)
         self.wait_until(self._describe_missing_recovery, HEAL_SECONDS)
@@ -398,10 +398,10 @@ class Simulation(World):
         )
         if self._jumps is not None:
             self.wait_until(self._jumps.describe_problem, RETURN_SECONDS)
-        self._stay_calm(CALM_SECONDS)
+        self._run_tolerable_faults(CALM_SECONDS)
         if self.read_leases and self.faults.members and self.faults.crashes:
             self._lease_faults.replace_a_store(self.referee)
-            self.wait_until(self._reunite, REUNITE_SECONDS)
+            self.wait_until(self._request_all_as_voters, REUNITE_SECONDS)
             self.wait_until(self._describe_missing_recovery, HEAL_SECONDS)
         one_is_cut_off = self.nodes > 2 and self.rng.random() < 0.5
         idle = self.rng.random() < 0.5
@@ -474,7 +474,7 @@ class Simulation(World):
             elif server.raft.settings is not self.settings:
                 server.tune(self.settings)
 
-    def _reunite(self) -> str:
+    def _request_all_as_voters(self) -> str:
         """Request that all servers become voters, which must be possible after any faults.
 
         Returns a description of what is still missing, or an empty string if all servers are voters.
@@ -509,7 +509,7 @@ class Simulation(World):
             self.ask_for(self.servers[leader.id], ReplaceMembers(voters=self.named(everyone, leader)), 30.0)
         return f"not all servers are members after the faults ended: {configuration}"
 
-    def _stay_calm(self, seconds: float) -> None:
+    def _run_tolerable_faults(self, seconds: float) -> None:
         """Run the cluster with disturbances that it must tolerate, and require that no server campaigns.
 
         Servers pause for less than acceptable_pause_seconds. They also receive forged messages that no server of this
@@ -523,11 +523,11 @@ class Simulation(World):
             for server in self.servers.values():
                 if self.rng.random() < 0.3:
                     server.pause(self.rng.random() * pause_max)
-            self._send_nonsense()
+            self._send_forged_messages()
             self.agenda.run_until(min(self.now + max(0.6, pause_max + 0.15), end))
         self.referee.calm_for = frozenset()
 
-    def _send_nonsense(self) -> None:
+    def _send_forged_messages(self) -> None:
         (leader,) = self.leaders()
         raft = self.servers[leader].raft
         others = [id for id in self.servers if id != leader]

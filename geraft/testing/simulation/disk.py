@@ -129,11 +129,11 @@ class SimulatedFiles(MemoryRepository):
         """Flip one bit of the snapshot. Does nothing if the snapshot is empty."""
         snapshot = self._snapshots[snapshot_index]
         if snapshot:
-            self._snapshots[snapshot_index] = with_a_bit_turned(snapshot, rng)
+            self._snapshots[snapshot_index] = with_flipped_bit(snapshot, rng)
             self.damaged.add(snapshot_index)
 
 
-def with_a_bit_turned(content: bytes, rng: random.Random) -> bytes:
+def with_flipped_bit(content: bytes, rng: random.Random) -> bytes:
     turned = bytearray(content)
     turned[rng.randrange(len(turned))] ^= 1 << rng.randrange(8)
     return bytes(turned)

@@ -69,7 +69,7 @@ def let_one_lose_data(
     if away and all(_lacks_committed_entries(server, leader) for server in away):
         # The leader has no majority left, whatever the victim replies. The referee checks that the leader steps down.
         world.agenda.run_until(world.now + chance.choice((0.0, world.patience_seconds + 0.5)))
-        _leave_alone(world, injector, leader, [victim, *away])
+        _check_no_election_without_leader(world, injector, leader, [victim, *away])
     else:
         injector.heal_all()
     world.rage(RAGE_SECONDS)
@@ -94,7 +94,9 @@ def _describe_undetected_loss(victim: SimulatedServer) -> str:
     return f"{victim.id} does not detect that its store lacks acknowledged data"
 
 
-def _leave_alone(world: World, injector: FaultInjector, leader: SimulatedServer, others: list[SimulatedServer]) -> None:
+def _check_no_election_without_leader(
+    world: World, injector: FaultInjector, leader: SimulatedServer, others: list[SimulatedServer]
+) -> None:
     """Crash the leader, the only server that holds all committed entries. Require that no other server is elected."""
     leader.crash()
     injector.heal_all()

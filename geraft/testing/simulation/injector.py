@@ -80,9 +80,9 @@ class FaultInjector(Injector):
         self._successor_dies = self._kept_out = ""
         self.heal_all()
         for link in sorted(self._held):
-            self._let_go(link)
+            self._deliver_held_messages(link)
         for link in sorted(self._held_entries):
-            self._let_entries_go(link)
+            self._deliver_held_entries(link)
 
     def reaches(self, sender: str, to: str) -> bool:
         return (sender, to) not in self._cut and (not self.loss or self._rng.random() >= self.loss)
@@ -127,10 +127,10 @@ class FaultInjector(Injector):
             (faults.partitions and several, self._partition),
             (faults.partitions and several, self._partition),
             (faults.loss, self._lose),
-            (faults.disks, self._hamper_disk),
+            (faults.disks, self._inject_disk_fault),
             (faults.transfers, self._transfer),
             (faults.transfers, self._transfer),
-            (faults.app_errors, self._trouble_app),
+            (faults.app_errors, self._inject_app_errors),
             (faults.snapshots and world.folds, self._ask_for_snapshot),
             (faults.tunings, self._tune),
             (faults.members, self._change_members),
@@ -252,7 +252,7 @@ class FaultInjector(Injector):
         self.loss = self._rng.choice((0.0, 0.05, 0.1, 0.4))
         self.world.log("", f"messages are lost: {self.loss:.0%}")
 
-    def _hamper_disk(self, victim: SimulatedServer) -> None:
+    def _inject_disk_fault(self, victim: SimulatedServer) -> None:
         if victim.raft is not None and self.world.chance.random() < 0.5:
             self.world.count("snapshot damaged while its server runs", victim.damage_newest(victim.disk.state))
         if self._rng.random() < 0.2:
@@ -285,7 +285,7 @@ class FaultInjector(Injector):
         victim.transfers.append((self.world.now, transfer))
         victim.put(transfer)
 
-    def _trouble_app(self, victim: SimulatedServer) -> None:
+    def _inject_app_errors(self, victim: SimulatedServer) -> None:
         victim.app_errors_due = self._rng.randint(1, 3)
 
     def _ask_for_snapshot(self, victim: SimulatedServer) -> None:
@@ -488,9 +488,9 @@ class FaultInjector(Injector):
                 self._held_entries[link] = []
                 world.at(seconds, self._report_stream, id, PeerDisconnected(peer=link[1]))
                 world.at(seconds + 0.1, self._report_stream, id, PeerConnected(peer=link[1]))
-                world.at(seconds + rng.uniform(0.2, 0.6), self._let_entries_go, link)
+                world.at(seconds + rng.uniform(0.2, 0.6), self._deliver_held_entries, link)
 
-    def _let_entries_go(self, link: Link) -> None:
+    def _deliver_held_entries(self, link: Link) -> None:
         for to, message in self._held_entries.pop(link, []):
             self.world.arrive(to, message)
 
@@ -548,7 +548,9 @@ class FaultInjector(Injector):
         for link in links[: self._rng.randint(1, 2)]:
             if link not in self._held:
                 self._held[link] = []
-                self.world.at(self._rng.choice((0.05, 0.3, 1.0, 2.5)) * self._rng.random(), self._let_go, link)
+                self.world.at(
+                    self._rng.choice((0.05, 0.3, 1.0, 2.5)) * self._rng.random(), self._deliver_held_messages, link
+                )
 
     def depose(self) -> None:
         """Pause the leader until another server gets a pre-vote that could win it an election.
@@ -585,9 +587,9 @@ class FaultInjector(Injector):
         """Hold back all messages on the link for the given time, then deliver them in random order."""
         if link not in self._held:
             self._held[link] = []
-            self.world.at(seconds, self._let_go, link)
+            self.world.at(seconds, self._deliver_held_messages, link)
 
-    def _let_go(self, link: Link) -> None:
+    def _deliver_held_messages(self, link: Link) -> None:
         held = self._held.pop(link, [])
         if self.faults.duplicates and held:
             held += self._rng.sample(held, min(len(held), 3))

@@ -50,7 +50,7 @@ class _End:
         if self.server.raft is not None:
             self.server.put(item)
 
-    def beaten(self) -> None:
+    def on_keepalive(self) -> None:
         """Record a keep-alive from the peer's process.
 
         If the peer's node is running, the keep-alive also counts as a message from that node.
@@ -149,7 +149,7 @@ class KeepAlives:
         known = self.stream(dialler, listener)
         if known is not None:
             known.near.keepalive.check(now)
-            known.send(there=True, action=lambda end: self._beaten(known, end))
+            known.send(there=True, action=lambda end: self._on_keepalive(known, end))
         elif other.process_runs and world.injector.reaches(dialler, listener) and self.chance.random() < 0.5:
             old = self._streams.get((dialler, listener))
             if old is not None:
@@ -159,9 +159,9 @@ class KeepAlives:
             server.at_once(server.put, PeerConnected(peer=listener))
 
     @staticmethod
-    def _beaten(stream: Stream, end: _End) -> None:
-        end.beaten()
-        stream.send(there=False, action=_End.beaten)
+    def _on_keepalive(stream: Stream, end: _End) -> None:
+        end.on_keepalive()
+        stream.send(there=False, action=_End.on_keepalive)
 
     def attach(self, server: Server) -> None:
         """Report the open streams to a node that has just started in a process that was already running."""

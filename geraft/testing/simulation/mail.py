@@ -11,7 +11,7 @@ from geraft.errors import NotLeader, OutcomeUnknown
 from geraft.runtime.loop.quiescence import QuiescenceTransport
 from geraft.runtime.loop.raft_driver import PeerTransport
 from geraft.runtime.startup.lifecycle import NodeNetwork
-from geraft.testing.simulation.disk import with_a_bit_turned
+from geraft.testing.simulation.disk import with_flipped_bit
 from geraft.testing.simulation.keepalives import KeepAlives
 from geraft.testing.simulation.world import Server
 from geraft.threads.waiters import fail
@@ -84,7 +84,7 @@ class SimulatedMail(PeerTransport, QuiescenceTransport, NodeNetwork):
             return
         piece = content[sink.offset :][: world.rng.choice((1, 10, 1000))]
         if piece and world.injector.is_active and world.faults.disks and world.chance.random() < 0.05:
-            piece = with_a_bit_turned(piece, world.chance)
+            piece = with_flipped_bit(piece, world.chance)
             server.arrives_damaged = sink
         sink.put(piece)
         if sink.complete:

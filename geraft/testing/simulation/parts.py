@@ -40,7 +40,7 @@ from geraft.simple import to_raft_app
 from geraft.storage.base import StoredState
 from geraft.testing.simulation.own_disk import RegistersOnDisk
 from geraft.testing.simulation.published_leases import PublishedLeases, SimulatedLeaseFile, may_change_database
-from geraft.testing.simulation.referee import Referee, Watched
+from geraft.testing.simulation.referee import CheckedRaft, Referee
 from geraft.testing.simulation.register import HashedRegisters, Registers, TimedRegisters
 from geraft.testing.simulation.world import Server
 from geraft.threads.inbox import Inbox
@@ -224,7 +224,7 @@ class PromptApplier(Applier):
         assert manager.error == error, f"{self.server.id}: {manager.error}"
 
 
-class FragileEvents(LoopEvents):
+class PowerFailingEvents(LoopEvents):
     """Forwards the reports of workers to the node loop, and may simulate a power failure at each report."""
 
     server: Server
@@ -383,16 +383,16 @@ class SimulatedParts(NodeComponents):
     applied_index: the index of the last entry in the app's state.
     """
 
-    events_kind = FragileEvents
+    events_kind = PowerFailingEvents
     applier_kind = PromptApplier
     applier_events_kind = CheckedApplierEvents
     readers_kind = DelayedReaders
     snapshot_manager_kind = CountingSnapshotManager
-    raft_kind = Watched
+    raft_kind = CheckedRaft
     publisher_kind = CheckedPublisher
 
-    raft: Watched
-    events: FragileEvents
+    raft: CheckedRaft
+    events: PowerFailingEvents
     applier: PromptApplier
     applier_events: CheckedApplierEvents
     readers: DelayedReaders
@@ -572,7 +572,7 @@ class SimulatedParts(NodeComponents):
 
     # The app ----------------------------------------------------------------------------------------------------------
 
-    def doubt_state(self) -> bool:
+    def force_quarantine(self) -> bool:
         """Make the applier treat its state as wrong, which quarantines the node. Return False if it is already in
         quarantine."""
         if self.applier.state_error:

@@ -36,7 +36,7 @@ from geraft.core.effects import (
     Send,
     TransferEnded,
 )
-from geraft.core.election import hears_leader
+from geraft.core.election import is_leader_alive
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, EntryTime, to_microseconds
 from geraft.core.events import ChangeMembership, EntriesLoaded, Event, Propose, ReadRequested, Tick
 from geraft.core.invariants import ClusterHistory, InvariantBroken
@@ -179,7 +179,7 @@ def voters_of(configuration: Configuration) -> set[str]:
     return {member.id for group in (configuration.voters, configuration.outgoing) for member in group}
 
 
-class Watched(Raft):
+class CheckedRaft(Raft):
     """A Raft instance whose every step the referee checks.
 
     seen: the part of the state that the referee compares, as of the last step or the start.
@@ -273,7 +273,7 @@ class Referee:
         """In simulations with clock jumps, a function that is called once with the time of each entry."""
         self._times: dict[int, EntryTime] = {}  # by index: log time at the first server that applied the entry
         self._first_answers: dict[tuple[int, int], bytes | int] = {}  # by session and number
-        self._judge_effect: dict[type[Any], Callable[[Watched, Event, Any], None]] = {
+        self._judge_effect: dict[type[Any], Callable[[CheckedRaft, Event, Any], None]] = {
             Alarm: self._alarm,
             ReadConfirmed: self._read_confirmed,
             ReadRefused: self._read_refused,
@@ -293,7 +293,7 @@ class Referee:
             RemovedFromCluster: self._removed,
             ConfigurationChanged: self._configuration_changed,
         }
-        self._judge_event: dict[type[Any], Callable[[Watched, Any, list[Effect]], None]] = {
+        self._judge_event: dict[type[Any], Callable[[CheckedRaft, Any, list[Effect]], None]] = {
             Tick: self._ticked,
             AppendEntriesReply: self._append_answered,
             ChangeMembership: self._change_asked,
@@ -332,7 +332,7 @@ class Referee:
 
     # After each step --------------------------------------------------------------------------------------------------
 
-    def stepped(self, raft: Watched, event: Event, effects: list[Effect]) -> None:
+    def stepped(self, raft: CheckedRaft, event: Event, effects: list[Effect]) -> None:
         if self._log_step is not None:
             self._log_step(raft.id, event, effects)
         log = raft.log
@@ -364,7 +364,7 @@ class Referee:
                 f" {raft.configuration_reported}"
             )
 
-    def _moved(self, raft: Watched, before: tuple[Any, ...]) -> None:
+    def _moved(self, raft: CheckedRaft, before: tuple[Any, ...]) -> None:
         commit_index, last_applied, last_entry, _, durable_index, role, _, _ = before
         raft.server.term = raft.term
         if raft.role is Role.LEADER:
@@ -392,7 +392,7 @@ class Referee:
                 self.counters["entry of an earlier term committed by a later one"] += 1
             self.check_committed_lasts(f"{raft.id} committed {raft.log.term_at(self._committed)}.{self._committed}")
 
-    def _check_commit_excludes_lost_data(self, leader: Watched) -> None:
+    def _check_commit_excludes_lost_data(self, leader: CheckedRaft) -> None:
         """Require that a majority has the committed entries on disk.
 
         Servers that the leader knows to have lost data do not count.
@@ -431,7 +431,7 @@ class Referee:
                 " if the power failed now",
             )
 
-    def _role_changed(self, raft: Watched, event: Event, effect: RoleChanged) -> None:
+    def _role_changed(self, raft: CheckedRaft, event: Event, effect: RoleChanged) -> None:
         counters = self.counters
         require(raft.id not in self.calm_for, f"{raft.id} turns {effect.new.value} without any fault in the cluster")
         if effect.old is Role.LEADER:
@@ -460,7 +460,7 @@ class Referee:
         elif effect.new is Role.PRE_CANDIDATE and 0 < raft.log.configuration_index <= raft.removed_by:
             raise InvariantBroken(f"{raft.id} campaigns, although it knows that entry {raft.removed_by} removed it")
 
-    def _heartbeat_answered(self, raft: Watched, event: Heartbeat, effects: list[Effect]) -> None:
+    def _heartbeat_answered(self, raft: CheckedRaft, event: Heartbeat, effects: list[Effect]) -> None:
         """Record the lease that a follower grants with a heartbeat reply. The lease begins now, by the follower's
         clock.
 
@@ -474,15 +474,15 @@ class Referee:
                 until = raft.server.clock() + effect.message.silent_seconds
                 self._silent_until[raft.id] = max(until, self._silent_until.get(raft.id, until))
 
-    def _round_answered(self, raft: Watched, reply: HeartbeatReply, effects: list[Effect]) -> None:
+    def _round_answered(self, raft: CheckedRaft, reply: HeartbeatReply, effects: list[Effect]) -> None:
         if reply.state_wanted_from:
             self._state_wanted[raft.id, reply.sender] = raft.server.world.now
 
-    def _check_silence_is_over(self, raft: Watched, what_it_does: str) -> None:
+    def _check_silence_is_over(self, raft: CheckedRaft, what_it_does: str) -> None:
         now, until = raft.server.clock(), self._silent_until.get(raft.id, 0.0)
         require(now >= until, f"{raft.id} {what_it_does} at {now}, although it granted a lease until {until}")
 
-    def _change_ended(self, raft: Watched, event: Event, ended: ChangeEnded) -> None:
+    def _change_ended(self, raft: CheckedRaft, event: Event, ended: ChangeEnded) -> None:
         """Require that a change reported as done is committed, and that the joint configuration has been left."""
         self.counters[CHANGES.get(ended.outcome, "change refused")] += 1
         if ended.outcome is ChangeOutcome.DONE:
@@ -494,7 +494,7 @@ class Referee:
                 f"{raft.id}: a change is done by {done}, with {raft.commit_index} committed, but {now} is in force",
             )
 
-    def _removed(self, raft: Watched, event: Event, effect: RemovedFromCluster) -> None:
+    def _removed(self, raft: CheckedRaft, event: Event, effect: RemovedFromCluster) -> None:
         self.counters["server that learnt of its removal"] += 1
         raft.removed_by = effect.index
         require(
@@ -502,7 +502,7 @@ class Referee:
             f"{raft.id} considers itself removed by entry {effect.index}, which is not committed",
         )
 
-    def _check_election_lasts(self, raft: Watched) -> None:
+    def _check_election_lasts(self, raft: CheckedRaft) -> None:
         """Require that enough votes are on disk: if all servers lost power now, no other server could be elected in
         this term."""
         free = set()
@@ -517,7 +517,7 @@ class Referee:
             f"{raft.id} leads term {raft.term}, but {sorted(free)} could elect another in it if the power failed now",
         )
 
-    def _check_no_lease(self, raft: Watched) -> None:
+    def _check_no_lease(self, raft: CheckedRaft) -> None:
         """Require that no earlier leader would still answer a lease read now."""
         for id, server in self.servers.items():
             other = server.raft
@@ -530,7 +530,7 @@ class Referee:
             leased = holds_lease(at_present)
             require(not leased, f"{raft.id} leads term {raft.term}, but {id} still holds a lease of term {other.term}")
 
-    def _check_earlier_leaders_notified(self, raft: Watched) -> None:
+    def _check_earlier_leaders_notified(self, raft: CheckedRaft) -> None:
         """Require, when a server becomes the leader, that the exclusive leases of earlier leaders have expired.
 
         Also require that the process of each earlier leader was notified that it no longer leads. A paused process may
@@ -550,22 +550,22 @@ class Referee:
             deposed = server.raft is None or server.raft.leadership is None
             self.counters["deposed leader respected its exclusive lease"] += deposed
 
-    def _record_exclusive_lease(self, raft: Watched, until: float) -> None:
+    def _record_exclusive_lease(self, raft: CheckedRaft, until: float) -> None:
         """Record an exclusive lease: until the given time, the server's process may assume that no other server
         leads."""
         process, before = self._sole_until.get(raft.id, (0, until))
         process_now = raft.server.process
         self._sole_until[raft.id] = process_now, max(before, until) if process == process_now else until
 
-    def _leader_confirmed(self, raft: Watched, event: Event, effect: LeaderConfirmed) -> None:
+    def _leader_confirmed(self, raft: CheckedRaft, event: Event, effect: LeaderConfirmed) -> None:
         self._works[raft.id] = raft.server.process
 
-    def _leader_lost(self, raft: Watched, event: Event, effect: LeaderLost) -> None:
+    def _leader_lost(self, raft: CheckedRaft, event: Event, effect: LeaderLost) -> None:
         self._works.pop(raft.id, None)
         if raft.process.needs_exclusive_lease:
             self._record_exclusive_lease(raft, raft.now + effect.seconds_left)
 
-    def _ticked(self, raft: Watched, event: Tick, effects: list[Effect]) -> None:
+    def _ticked(self, raft: CheckedRaft, event: Tick, effects: list[Effect]) -> None:
         """Check the deadlines after a tick.
 
         Transfers must end in time. A leader must leave a committed joint configuration, and must step down in time if
@@ -602,7 +602,7 @@ class Referee:
                 f" the last {bound} s"
             )
 
-    def _read_asked(self, raft: Watched, event: ReadRequested, effects: list[Effect]) -> None:
+    def _read_asked(self, raft: CheckedRaft, event: ReadRequested, effects: list[Effect]) -> None:
         if raft.role is not Role.LEADER:
             return
         confirmed = any(type(effect) is ReadConfirmed for effect in effects)
@@ -611,7 +611,7 @@ class Referee:
         if not confirmed:
             raft.reads_asked[event.token] = (self._committed, self._led, event.lease)
 
-    def _read_confirmed(self, raft: Watched, event: Event, effect: ReadConfirmed) -> None:
+    def _read_confirmed(self, raft: CheckedRaft, event: Event, effect: ReadConfirmed) -> None:
         """Require that a confirmed read sees all entries that any server had committed when the read was requested."""
         for token in effect.tokens:
             if type(event) is ReadRequested and event.token == token:
@@ -647,13 +647,13 @@ class Referee:
 
         return check
 
-    def _read_refused(self, raft: Watched, event: Event, effect: ReadRefused) -> None:
+    def _read_refused(self, raft: CheckedRaft, event: Event, effect: ReadRefused) -> None:
         for token in effect.tokens:
             raft.reads_asked.pop(token, None)
         if effect.reason is RefusalReason.STEPPED_DOWN:
             self.counters["read refused by a step-down"] += len(effect.tokens)
 
-    def _alarm(self, raft: Watched, event: Event, effect: Alarm) -> None:
+    def _alarm(self, raft: CheckedRaft, event: Event, effect: Alarm) -> None:
         if event is self.nonsense:
             self.counters["invalid message rejected"] += 1
         else:
@@ -663,36 +663,36 @@ class Referee:
                 f"{raft.id}: {effect.message}",
             )
 
-    def _transfer_ended(self, raft: Watched, event: Event, effect: TransferEnded) -> None:
+    def _transfer_ended(self, raft: CheckedRaft, event: Event, effect: TransferEnded) -> None:
         if effect.reason is None:
             self.counters["transfer done"] += 1
         elif effect.reason is RefusalReason.TIMED_OUT:
             self.counters["transfer aborted"] += 1
 
-    def _proposal_accepted(self, raft: Watched, event: Event, effect: ProposalAccepted) -> None:
+    def _proposal_accepted(self, raft: CheckedRaft, event: Event, effect: ProposalAccepted) -> None:
         assert type(event) is Propose
         self.read_leases.proposed(event, effect.term, effect.first_index)
 
-    def _proposal_refused(self, raft: Watched, event: Event, effect: ProposalRefused) -> None:
+    def _proposal_refused(self, raft: CheckedRaft, event: Event, effect: ProposalRefused) -> None:
         if effect.reason is RefusalReason.OVERLOADED:
             self.counters["proposal refused as too much waits"] += 1
         elif effect.reason is RefusalReason.TRANSFERRING:
             self.counters["proposal refused during a transfer"] += 1
 
-    def _counted(self, situation: str) -> Callable[[Watched, Event, Any], None]:
-        def count(raft: Watched, event: Event, effect: Any) -> None:
+    def _counted(self, situation: str) -> Callable[[CheckedRaft, Event, Any], None]:
+        def count(raft: CheckedRaft, event: Event, effect: Any) -> None:
             self.counters[situation] += 1
 
         return count
 
-    def _install_snapshot(self, raft: Watched, event: Event, effect: InstallSnapshot) -> None:
+    def _install_snapshot(self, raft: CheckedRaft, event: Event, effect: InstallSnapshot) -> None:
         self.counters["log of a follower replaced by a snapshot"] += 1
         commit_index, _, last, *_ = self._before
         there = self.history.committed.get(last.index)
         if last.index > commit_index and (last.index > effect.snapshot.index or there not in (None, last.term)):
             self.counters["snapshot over a conflicting log"] += 1
 
-    def _compact_log(self, raft: Watched, event: Event, effect: CompactLog) -> None:
+    def _compact_log(self, raft: CheckedRaft, event: Event, effect: CompactLog) -> None:
         """Require that a log compaction keeps all entries after the second-newest snapshot.
 
         It must also keep the trailing entries (Settings.trailing_entries), as far as they are in the cache.
@@ -713,7 +713,7 @@ class Referee:
                     f"{raft.id} cuts its log up to {effect.index}, while {id} fetches {progress.offered.index} from it",
                 )
 
-    def _truncated_to(self, raft: Watched, event: Event, effect: LogTruncated) -> None:
+    def _truncated_to(self, raft: CheckedRaft, event: Event, effect: LogTruncated) -> None:
         self.counters["truncation"] += 1
         self.counters["truncation of a configuration"] += effect.last.index < self._before[3]
         index = raft.log.configuration_index
@@ -723,7 +723,7 @@ class Referee:
             f"{raft.id}: the configuration in force is that of entry {index}, which is not in the log",
         )
 
-    def _configuration_changed(self, raft: Watched, event: Event, effect: ConfigurationChanged) -> None:
+    def _configuration_changed(self, raft: CheckedRaft, event: Event, effect: ConfigurationChanged) -> None:
         configuration = effect.configuration
         raft.configuration_reported = effect.index
         self.counters["joint configuration"] += bool(configuration.outgoing)
@@ -739,12 +739,12 @@ class Referee:
             self._count_switch(raft)
             raft.server.world.injector.changes_configuration(raft.id)
 
-    def _count_switch(self, leader: Watched) -> None:
+    def _count_switch(self, leader: CheckedRaft) -> None:
         before, after = (configuration.has_read_leases for _, configuration in leader.log.configurations[-2:])
         if before != after:
             self.counters["read leases switched on" if after else "read leases switched off"] += 1
 
-    def _judge_change(self, raft: Watched, event: Event, configuration: Configuration) -> None:
+    def _judge_change(self, raft: CheckedRaft, event: Event, configuration: Configuration) -> None:
         """Check a membership change of a leader (Raft dissertation 4.1, 4.2.1).
 
         The change must be a single step, must come after the previous change is complete, and must lead to a
@@ -783,22 +783,22 @@ class Referee:
                 f" {sorted(heard)} in the last {bound} s: {after}",
             )
 
-    def _change_asked(self, raft: Watched, event: ChangeMembership, effects: list[Effect]) -> None:
+    def _change_asked(self, raft: CheckedRaft, event: ChangeMembership, effects: list[Effect]) -> None:
         leader = raft.leadership
         if leader is not None and leader.change is not None and leader.change.token == event.token:
             raft.change_began_at = self._before[2].index
 
-    def _leader_changed(self, raft: Watched, event: Event, effect: LeaderChanged) -> None:
+    def _leader_changed(self, raft: CheckedRaft, event: Event, effect: LeaderChanged) -> None:
         fetch = raft.snapshots.fetching
         require(
             fetch is None or effect.leader in ("", fetch.leader),
             f"{raft.id} follows {effect.leader}, and continues to fetch a snapshot from {fetch and fetch.leader}",
         )
 
-    def _entries_loaded(self, raft: Watched, event: EntriesLoaded, effects: list[Effect]) -> None:
+    def _entries_loaded(self, raft: CheckedRaft, event: EntriesLoaded, effects: list[Effect]) -> None:
         self.counters["entries loaded for a follower"] += bool(event.batches)
 
-    def _append_asked(self, raft: Watched, event: AppendEntries, effects: list[Effect]) -> None:
+    def _append_asked(self, raft: CheckedRaft, event: AppendEntries, effects: list[Effect]) -> None:
         self.counters["append of a deposed leader answered"] += event.term < raft.term
         if event.term == raft.term and event.sender == raft.leader_id:
             answered = any(type(effect) in (Send, Persist, Alarm) for effect in effects)
@@ -810,7 +810,7 @@ class Referee:
             )
             require(answered or lost, f"{raft.id} does not answer what its leader appends")
 
-    def _append_answered(self, raft: Watched, reply: AppendEntriesReply, effects: list[Effect]) -> None:
+    def _append_answered(self, raft: CheckedRaft, reply: AppendEntriesReply, effects: list[Effect]) -> None:
         if raft.role is not Role.LEADER:
             self.counters["acknowledgement to a deposed leader ignored"] += reply.rejected is None
             return
@@ -820,7 +820,7 @@ class Referee:
         if reply.rejected is not None:
             self.counters["conflict over several terms"] += reply.hint.term + 1 < reply.rejected.term
 
-    def _vote_asked(self, raft: Watched, request: RequestVote, effects: list[Effect]) -> None:
+    def _vote_asked(self, raft: CheckedRaft, request: RequestVote, effects: list[Effect]) -> None:
         replies = [effect.message for effect in effects if type(effect) is Send]
         replies += [send.message for effect in effects if type(effect) is Persist for send in effect.then]
         for reply in replies:
@@ -830,7 +830,7 @@ class Referee:
                 self.counters["forced vote granted"] += request.forced and not request.pre_vote
                 if not request.forced and not request.pre_vote:
                     self._check_silence_is_over(raft, f"votes for {request.sender}")
-            elif hears_leader(raft):
+            elif is_leader_alive(raft):
                 self.counters["pre-vote refused while a leader lives"] += request.pre_vote
             else:
                 self.counters["vote refused to an incomplete log"] += request.last_entry < raft.log.last_entry

@@ -85,7 +85,7 @@ class Registers(SimpleRaftApp):
         rows = [row.split() for row in cells.splitlines()]
         self._cells = {key: Cell(int(version), int(number)) for key, version, number in rows}
 
-    def turn_bit(self, key: bytes) -> None:
+    def flip_state_bit(self, key: bytes) -> None:
         """Flip a bit of the cell under this key, as a memory error does."""
         cell = self._cells.get(key, Cell())
         self._cells[key] = cell._replace(number=cell.number ^ 1)

@@ -36,7 +36,7 @@ from geraft.testing.simulation.mail import SimulatedMail
 from geraft.testing.simulation.own_disk import SimulatedAppDisk
 from geraft.testing.simulation.parts import AgendaInbox, InboxEmpty, PowerFailed, SimulatedParts, is_of_wrong_state
 from geraft.testing.simulation.published_leases import SimulatedLeaseFile
-from geraft.testing.simulation.referee import Referee, Watched, term_in
+from geraft.testing.simulation.referee import CheckedRaft, Referee, term_in
 from geraft.testing.simulation.register import Cell, cell_of, parts_of
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
@@ -79,7 +79,7 @@ class SimulatedServer(Server):
         self.clock_zero = 1000.0 * int(id)  # differs, to reveal code that compares the clocks of two servers
         self.wall_ahead_seconds = 0.0
         self.wall_leap_seconds = 0.0
-        self.raft: Watched | None = None
+        self.raft: CheckedRaft | None = None
         self.life = 0
         self.process = 0  # how often its process was started; with many groups it outlives a failed node
         self.process_runs = False
@@ -565,7 +565,7 @@ class SimulatedServer(Server):
         """Receive a message from a peer."""
         self.heard[message.sender] = self._agenda.now
         if (level := self._feature_level) > 1:  # a cluster gets a higher level only if all members report it
-            self._parts.calls.levels.heard(MemberSupport(message.sender, level, level))
+            self._parts.calls.levels.record_support(MemberSupport(message.sender, level, level))
         self._parts.events.message_arrived(message)
 
     def answered(self, number: int) -> None:
@@ -616,13 +616,13 @@ class SimulatedServer(Server):
 
     def enter_quarantine(self) -> None:
         """Put the node into quarantine, as if a state check had found that its state differs from the majority's."""
-        if self._parts.doubt_state():
+        if self._parts.force_quarantine():
             self.world.log(self.id, "is put into quarantine")
             self.world.count("server in quarantine under faults")
 
-    def turn_bit(self) -> None:
+    def flip_state_bit(self) -> None:
         """Flip a bit in the memory of this process, in a register that no client uses."""
-        self._parts.registers.turn_bit(b"unused")
+        self._parts.registers.flip_state_bit(b"unused")
 
     def state(self) -> bytes:
         """Return the state that must be equal on all servers that have applied the same entries."""

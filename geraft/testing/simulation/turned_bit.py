@@ -44,7 +44,7 @@ def let_a_bit_flip(
     for client in clients:
         client.stopped = False
         world.at(world.chance.random(), client.act)
-    victim.turn_bit()
+    victim.flip_state_bit()
     referee.wrong = victim.id
 
     world.wait_until(

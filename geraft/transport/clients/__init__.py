@@ -2,7 +2,7 @@
 
 call_client          client side of writes and reads: batches, answers, broken connections; over gRPC
 call_client_frames   client side in frames, the usual form; and requests for the leader
-crowd                threads that were answered together send their next calls together
+call_batcher         threads that were answered together send their next calls together
 call_server          server side of writes and reads over gRPC
 call_server_frames   server side in frames
 direct_reads         client side of single reads over the socket in a node's directory

@@ -67,10 +67,13 @@ class AdminRpcs:
             "TuneConfig": (questions, self._tune_config),
             "GetAccess": (questions, self._get_access),
             "SetAccess": (questions, self._set_access),
-            **{method: (admin_requests, partial(self._fulfil, *each)) for method, each in ADMIN_REQUESTS.items()},
+            **{
+                method: (admin_requests, partial(self._submit_and_wait, *each))
+                for method, each in ADMIN_REQUESTS.items()
+            },
         }
 
-    def _fulfil(
+    def _submit_and_wait(
         self, kind: Any, decode: Callable[[Any, float], AdminRequest], encoded: bytes, context: Context
     ) -> bytes:
         """Submit an admin request to the leader and wait for its result."""

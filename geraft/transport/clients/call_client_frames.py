@@ -3,7 +3,7 @@ is call_server_frames.py.
 
 The calling thread writes its request to the socket, together with queued requests of other threads. A greenlet of a hub
 reads the answers. So sending a single call wakes no other thread, and receiving its answer wakes one. When many threads
-call repeatedly, their calls are delayed briefly and sent in batches (crowd.py).
+call repeatedly, their calls are delayed briefly and sent in batches (call_batcher.py).
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from geraft.security.tls import tls_error_reason
 from geraft.threads.hub import HubThread
 from geraft.threads.native import existing_hub, holds, native_lock
 from geraft.threads.reentry import sections
+from geraft.transport.clients.call_batcher import CallBatcher
 from geraft.transport.clients.call_client import CallStream, ReturnUnexecuted
-from geraft.transport.clients.crowd import Crowd
 from geraft.transport.members import liveness
 from geraft.transport.members.liveness import KeepaliveTimeout
 from geraft.transport.protocol import failures, wire
@@ -288,7 +288,7 @@ class FramedCallStream(CallStream):
         self._is_mid_message = False
         """True while a message is being sent. If this is True while the _sending lock is free, the sending thread
         was interrupted and the message may be lost."""
-        self._crowd = Crowd(hub, lambda: self._number + len(self._calls.calls), self._send)
+        self._batcher = CallBatcher(hub, lambda: self._number + len(self._calls.calls), self._send)
         self._has_thread_callers = False
         """Whether the newest call came from a native thread that waits for this call alone."""
         self._answers_cluster_info = False
@@ -305,7 +305,7 @@ class FramedCallStream(CallStream):
                 return  # the stream is not up yet; _exchange_frames sends the queue then
             hub: Any = existing_hub() if self._gathers else None
             self._has_thread_callers = is_of_thread = self._gathers and hub is None and len(calls) == 1
-            if is_of_thread and self._crowd.holds(len(self._calls.calls)):
+            if is_of_thread and self._batcher.holds(len(self._calls.calls)):
                 return
             if hub is None or hub is gevent.getcurrent():
                 self._send()
@@ -483,14 +483,14 @@ class FramedCallStream(CallStream):
                     raise BadMessage(f"a frame of kind {kind} is not an answer")
             raise AssertionError("frames() ends only with an exception")
         finally:
-            self._crowd.end()
+            self._batcher.end()
             watch.end()
             checks.stop()
             checks.close()
 
     def _take_answers(self, record: pb.CallRep) -> None:
         if self._has_thread_callers:
-            self._crowd.expect(len(record.answers))
+            self._batcher.expect(len(record.answers))
         self._answered(record)
 
     def _ask_first(self, frames: Frames) -> pb.ClusterInfoRep:

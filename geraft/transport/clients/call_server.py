@@ -607,31 +607,33 @@ class UnaryCallRpcs:
             self._authorizer.check(SecurityRole.WRITE, "write", self._authorizer.caller(context))
         kind = CallKind.APPLY if record.mutation else CallKind.READ
         consistency = consistency_of(record.consistency)
-        return self._taken(kind, record, context, _session_write(record), record.message, consistency, record.min_index)
+        return self._build_call(
+            kind, record, context, _session_write(record), record.message, consistency, record.min_index
+        )
 
     def request_apply(self, call: Call, context: Context) -> bytes:
         return pb.ApplyRep(message=self._answered(call, context)).SerializeToString()
 
     def take_commit(self, encoded: bytes, context: Context) -> Call:
         record = wire.parse(pb.CommitReq.FromString, encoded)
-        return self._taken(CallKind.COMMIT, record, context, _session_write(record), record.message)
+        return self._build_call(CallKind.COMMIT, record, context, _session_write(record), record.message)
 
     def request_commit(self, call: Call, context: Context) -> bytes:
         return pb.CommitRep(index=self._answered(call, context)).SerializeToString()
 
     def open_session(self, encoded: bytes, context: Context) -> bytes:
         record = wire.parse(pb.OpenSessionReq.FromString, encoded)
-        call = self._taken(CallKind.OPEN_SESSION, record, context, SessionWrite(0, 0, 0))
+        call = self._build_call(CallKind.OPEN_SESSION, record, context, SessionWrite(0, 0, 0))
         answer: bytes = self._answered(call, context)
         return answer
 
     def close_session(self, encoded: bytes, context: Context) -> bytes:
         record = wire.parse(pb.CloseSessionReq.FromString, encoded)
         session = SessionWrite(record.session, 0, 0) if record.session else None
-        self._answered(self._taken(CallKind.CLOSE_SESSION, record, context, session), context)
+        self._answered(self._build_call(CallKind.CLOSE_SESSION, record, context, session), context)
         return pb.CloseSessionRep().SerializeToString()
 
-    def _taken(
+    def _build_call(
         self,
         kind: CallKind,
         record: Any,

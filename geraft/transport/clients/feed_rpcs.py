@@ -51,7 +51,7 @@ class FeedRpcs:
         self._bytes_max = message_bytes_max - ENVELOPE_BYTES
 
     def read_feed(self, encoded: bytes, context: Context) -> bytes:
-        ask = decode_ask(wire.parse(pb.ReadFeedReq.FromString, encoded))
+        ask = decode_feed_request(wire.parse(pb.ReadFeedReq.FromString, encoded))
         wait_seconds = limited_by_deadline(context, min(ask.wait_seconds, WAIT_SECONDS_MAX))
         identity = self._authorizer.caller(context)
         if ask.acts:
@@ -95,7 +95,7 @@ def checked_mark(record: pb.FeedMark) -> pb.FeedMark:
     return record
 
 
-def encode_ask(ask: FeedRequest) -> pb.ReadFeedReq:
+def encode_feed_request(ask: FeedRequest) -> pb.ReadFeedReq:
     return pb.ReadFeedReq(
         mark=ask.mark,
         of_node=ask.of_node,
@@ -108,7 +108,7 @@ def encode_ask(ask: FeedRequest) -> pb.ReadFeedReq:
     )
 
 
-def decode_ask(record: pb.ReadFeedReq) -> FeedRequest:
+def decode_feed_request(record: pb.ReadFeedReq) -> FeedRequest:
     """Decode a feed request. Raises BadMessage."""
     mark = checked_mark(record.mark) if record.HasField("mark") else None
     after, wait_seconds = wire.checked_index(record.after), record.timeout_ms / 1000
@@ -130,7 +130,7 @@ def encode_page(page: FeedPage, bytes_max: int) -> bytes:
         record.upto = items[-1].index
     if page.compacted is not None:
         record.compacted_index = page.compacted.index
-    record.entries.extend(starmap(_encode_entries, groupby(items, _what_they_share)))
+    record.entries.extend(starmap(_encode_entries, groupby(items, _entry_fields)))
     return record.SerializeToString()
 
 
@@ -146,7 +146,7 @@ def _fitting(items: Sequence[FeedItem], bytes_max: int) -> int:
     return len(items)
 
 
-def _what_they_share(item: FeedItem) -> tuple[int, LogTime, bool, bool]:
+def _entry_fields(item: FeedItem) -> tuple[int, LogTime, bool, bool]:
     return item.term, item.time, item.result is not None, isinstance(item, AdminAct)
 
 
@@ -205,4 +205,4 @@ def ask_by(ask_node: Callable[[str, Any, Any], Any], ask: FeedRequest) -> FeedPa
     ask_node: a function that sends an RPC and returns its answer. Its arguments are the method name, the request and
     the type of the answer.
     """
-    return decode_page(ask_node("ReadFeed", encode_ask(ask), pb.ReadFeedRep))
+    return decode_page(ask_node("ReadFeed", encode_feed_request(ask), pb.ReadFeedRep))

@@ -11,7 +11,7 @@ from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, timeout_in
 from geraft.common.time_limits import time_limits
 from geraft.config import Config
 from geraft.core.membership import NO_MEMBERS
-from geraft.core.standing import Standing
+from geraft.core.store_validation import ServerReport
 from geraft.errors import GeraftError, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_configuration
@@ -99,24 +99,26 @@ class SeedClient:
                 found[address] = answers[0] if answers else errors[0]
         return found
 
-    def standings(
+    def server_reports(
         self, addresses: Iterable[str], has_other_name: Callable[[str], bool], timeout_seconds: float | None = None
-    ) -> dict[str, Standing | Exception]:
+    ) -> dict[str, ServerReport | Exception]:
         """Ask like `ask`, and return the decoded answer or the error by address.
 
         has_other_name: a function that returns whether a store id shows another cluster name than that of this node.
         """
-        found: dict[str, Standing | Exception] = {}
+        found: dict[str, ServerReport | Exception] = {}
         for address, reply in self.ask(addresses, timeout_seconds).items():
             try:
                 found[address] = (
-                    reply if isinstance(reply, GeraftError) else _standing_in(reply, has_other_name(reply.store_id))
+                    reply if isinstance(reply, GeraftError) else _report_in(reply, has_other_name(reply.store_id))
                 )
             except (BadRecord, BadMessage) as error:
                 found[address] = error
         return found
 
-    def fulfil(self, address: str, admin_request: AdminRequest, cluster_id: str, timeout_seconds: float) -> None:
+    def send_admin_request(
+        self, address: str, admin_request: AdminRequest, cluster_id: str, timeout_seconds: float
+    ) -> None:
         """Send an admin request to the server, which forwards it to the leader. Raises the server's error, or
         Unreachable."""
         method, record = encode_admin_request(admin_request, forwarded=False, cluster_id=cluster_id)
@@ -154,8 +156,8 @@ class SeedClient:
         call.on_end(bytes, answered, failed)
 
 
-def _standing_in(reply: pb.ClusterInfoRep, has_other_name: bool) -> Standing:
-    return Standing(
+def _report_in(reply: pb.ClusterInfoRep, has_other_name: bool) -> ServerReport:
+    return ServerReport(
         cluster_id=reply.cluster_id,
         store_id=reply.store_id,
         is_undecided=reply.undecided,

@@ -276,7 +276,7 @@ class ProcessLink:
                 if self.keepalive is not None:
                     self.keepalive.seen()
             elif kind == pb.ITEM_KIND_NOT_HEARD:
-                self._take_not_heard(item.message)
+                self._take_sender_rejection(item.message)
             elif kind in wire.REPLY_KINDS:
                 self._take_reply(kind, item.message)
             else:
@@ -294,7 +294,7 @@ class ProcessLink:
         except Exception:  # as above
             log.exception("a reply from %s could not be processed", link.peer)
 
-    def _take_not_heard(self, encoded: bytes) -> None:
+    def _take_sender_rejection(self, encoded: bytes) -> None:
         record = wire.parse(pb.NotHeard.FromString, encoded)
         link = self._links.get((record.group, record.receiver))
         if link is None:

@@ -89,7 +89,7 @@ def admission_refusal(header: pb.Header, services: Services, contact: Contact = 
     else:
         refusal = services.admit(header, contact)
     if refusal is PeerRefusal.FOREIGN_CLUSTER and header.leads and header.receiver == services.node_id:
-        services.meet_rival(header)
+        services.note_rival_leader(header)
     return "" if refusal is None else explain_refusal(refusal, header, services)
 
 
@@ -538,7 +538,7 @@ class FramedPeerService:
         self._members = members
         self._mode = mode
         self._bytes_max = int(config.message_bytes_max)
-        self._strangers = MemoryBudget(UNKNOWN_PEER_MESSAGES_MAX * self._bytes_max)
+        self._unknown_peer_budget = MemoryBudget(UNKNOWN_PEER_MESSAGES_MAX * self._bytes_max)
         self._large_bytes_max = int(config.largest_message_bytes)
         self._large = MemoryBudget(2 * self._large_bytes_max)  # a single share takes at most half of it
         self._open: set[FramedInboundStream] = set()
@@ -559,7 +559,7 @@ class FramedPeerService:
         stream = self._enter(connection, opening)
         try:
             identified()
-            connection.share = self._strangers.share()
+            connection.share = self._unknown_peer_budget.share()
             connection.bytes_max = self._bytes_max
             connection.accept_hello(self._bytes_max, takes_timeout_now=True, tells_read_index=True)
             if stream.slot is None:

@@ -111,11 +111,11 @@ class SnapshotRpcs:
     def get_snapshot(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
         """Send a snapshot to a member. A separate thread reads the data from the app, which may block, and the handler
         sends it."""
-        yield from self._in_place(self._server_limits.snapshots, requests, context, self._pieces_asked_for)
+        yield from self._with_slot(self._server_limits.snapshots, requests, context, self._pieces_asked_for)
 
     def backup(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
         """Make a snapshot and send it to a client."""
-        yield from self._in_place(self._server_limits.backups, requests, context, self._pieces_made_now)
+        yield from self._with_slot(self._server_limits.backups, requests, context, self._pieces_made_now)
 
     def take_snapshot(self, encoded: bytes, context: Context) -> bytes:
         record = wire.parse(pb.TakeSnapshotReq.FromString, encoded)
@@ -131,7 +131,7 @@ class SnapshotRpcs:
         )
         return index
 
-    def _in_place(
+    def _with_slot(
         self,
         limit: ConcurrencyLimit,
         requests: Iterator[bytes],

@@ -289,20 +289,20 @@ class Dialer:
 
         id: id of the expected member. With TLS any other server is rejected.
         """
-        return self._made(address, id, self._options)
+        return self._create_channel(address, id, self._options)
 
     def bulk_channel(self, address: str, id: str = "") -> LazyChannel:
         """Channel for snapshots, over a connection of its own: calls and votes do not queue behind the data."""
-        return self._made(address, id, list({**dict(self._options), **dict(BULK_OPTIONS)}.items()))
+        return self._create_channel(address, id, list({**dict(self._options), **dict(BULK_OPTIONS)}.items()))
 
     def patient_channel(self, address: str, id: str = "") -> LazyChannel:
         """Return a channel for large messages, with its own connection.
 
         This channel does not detect an unresponsive server; use a second channel for that.
         """
-        return self._made(address, id, list({**dict(self._options), **dict(PATIENT_OPTIONS)}.items()))
+        return self._create_channel(address, id, list({**dict(self._options), **dict(PATIENT_OPTIONS)}.items()))
 
-    def _made(self, address: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
+    def _create_channel(self, address: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
         channel_to = partial(self._channel_to, id=id, options=options)
         reached_at = self.reached_at(address)
         to_port: LazyChannel

@@ -206,7 +206,7 @@ class TlsAuthorizer(Authorizer):
             caller = self._callers[context.peer().rpartition("%20")[2]]
         except KeyError:
             raise AccessDenied("the caller can't be identified: its connection has ended") from None
-        return self._identity(caller, lambda: shown_digest(context))
+        return self._identity(caller, lambda: token_digest_in(context))
 
     def identity_of(self, caller: IdentifiedConnection, token: str) -> TlsIdentity:
         identity = self._identity(caller, lambda: digest_of(token) if token else "")
@@ -313,7 +313,7 @@ class _AuthorizedHandler(grpc.GenericRpcHandler):
 _SHAPES = {False: "unary", True: "stream"}
 
 
-def shown_digest(context: Context) -> str:
+def token_digest_in(context: Context) -> str:
     """Digest of the token in the call's metadata; "" without one."""
     for key, value in context.invocation_metadata() or ():
         if key == "authorization" and isinstance(value, str) and (token := token_in(value)):

@@ -475,7 +475,7 @@ class BudgetShare:
                 account.held_bytes -= size_bytes
             budget._held_bytes -= size_bytes
         if account is not None and account.line:
-            account.go_on()
+            account.wake_next_waiter()
 
 
 def answer_bytes(answer: object) -> int:
@@ -628,9 +628,9 @@ class ClientUsage:
             with suppress(ValueError):
                 self.line.remove(waiter)
         if self.line:
-            self.go_on()  # another one may fit as well
+            self.wake_next_waiter()  # another one may fit as well
 
-    def go_on(self) -> None:
+    def wake_next_waiter(self) -> None:
         """Wake the client's next waiting connection if the client is below its limits. Called when calls were
         answered, in any thread."""
         if not self._is_full and not self.has_enough_reads:

@@ -146,7 +146,7 @@ class TlsTerminator:
 
         Health and readiness checks from the same machine are always served.
         """
-        if self.accepts_plaintext or (first in HTTP and is_neighbour(sock)):
+        if self.accepts_plaintext or (first in HTTP and is_same_machine(sock)):
             return True
         self._reject(sock, first, TLS_REQUIRED)
         return False
@@ -231,7 +231,7 @@ class TlsTerminator:
             readable.close()
 
 
-def is_neighbour(sock: socket) -> bool:
+def is_same_machine(sock: socket) -> bool:
     """Whether the other end is on the same machine."""
     there, here = sock.getpeername()[0], sock.getsockname()[0]
     return there == here or is_loopback(there.removeprefix("::ffff:"))

@@ -194,14 +194,14 @@ class TimedLock(CacheLock):
     def _hold(self, lease: Lease, seconds: float) -> bool:
         """Acquire or keep the lock for `seconds` from now. Return False if it has another holder."""
         asked_at = monotonic()
-        standing = retry_idempotent(
+        status = retry_idempotent(
             lambda: call_store(self.store.claim, self.kind, self.name, lease.claim, seconds, True, 0, False, None),
             answer_deadline(self.store, 0.0),
         )
-        if standing:
-            lease.renewed(asked_at, standing, seconds)
+        if status:
+            lease.renewed(asked_at, status, seconds)
             self._held.ends_at = asked_at + seconds
-        return bool(standing)
+        return bool(status)
 
     def _give_back(self, lease: Lease) -> None:
         """Release the lock in the cluster, without first checking locally whether the lease has expired.

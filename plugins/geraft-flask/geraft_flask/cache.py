@@ -62,7 +62,7 @@ SIGNED = "signed"
 """Tag at the end of the tuple that stores a signed value: (MARKUP, copy, signed pickle, SIGNED).
 
 `copy` exists for releases before 0.3.0, which can't read the pickle. It is either the value converted to plain types by
-_marked, or None, which these releases treat as a missing value.
+_to_storable, or None, which these releases treat as a missing value.
 """
 SALT = "geraft_flask.cache"
 
@@ -427,9 +427,9 @@ def _unpickled(items: _Items, key: str, signed: Any) -> Any:
 
 
 def _plain_copy(value: Any) -> Any:
-    """Return the value converted to plain types by _marked; None if the cluster can't store the result."""
+    """Return the value converted to plain types by _to_storable; None if the cluster can't store the result."""
     try:
-        copy = _marked(value, False)
+        copy = _to_storable(value, False)
         pack(copy)
     except (Unserializable, RecursionError):
         return None
@@ -450,13 +450,13 @@ class _TypeLost(Exception):
 def _to_plain_form(value: Any, exact: bool = False) -> Any:
     """Encode the value without pickle, using only types that the cluster can store.
 
-    exact: whether the exact types must be preserved; see _marked.
+    exact: whether the exact types must be preserved; see _to_storable.
     """
     if isinstance(value, Response):
         return RESPONSE, value.status, value.headers.to_wsgi_list(), value.get_data()
     if isinstance(value, HTTPException) and value.code in default_exceptions:
         return ABORT, value.code, value.description, _to_plain_form(value.response)
-    marked = _marked(value, exact)
+    marked = _to_storable(value, exact)
     if marked is value or type(marked) in SCALARS:
         return marked
     # Releases before 0.3.0 know no enums. They read the second item, and take None for a missing value.
@@ -469,13 +469,13 @@ def _from_plain_form(value: Any) -> Any:
         return value
     kind, status, about, body = value
     if kind == MARKUP:
-        return _unmarked(about if status is None else status)
+        return _from_storable(about if status is None else status)
     if kind == ABORT:
         return default_exceptions[status](about, _from_plain_form(body))
     return Response(body, status, about)
 
 
-def _marked(value: Any, exact: bool) -> Any:
+def _to_storable(value: Any, exact: bool) -> Any:
     """Convert the value to types that the cluster can store. Return the same object if it needs no change.
 
     The conversions are the same as in Flask's own sessions: lazy text becomes str, and a subclass of dict becomes dict.
@@ -496,14 +496,14 @@ def _marked(value: Any, exact: bool) -> Any:
     if exact and isinstance(value, BUILT_IN) and kind not in (*BUILT_IN, Markup) and not _has_only_fields(kind):
         raise _TypeLost(kind.__qualname__)
     if isinstance(value, dict):
-        items = [(_marked(key, exact), _marked(one, exact)) for key, one in value.items()]
+        items = [(_to_storable(key, exact), _to_storable(one, exact)) for key, one in value.items()]
         if kind not in DICTS:
             return dict(items)
         same = all(new[0] is old[0] and new[1] is old[1] for new, old in zip(items, value.items(), strict=True))
         return value if same else kind(dict(items))
     for plain in SEQUENCES:
         if isinstance(value, plain):
-            parts = [_marked(one, exact) for one in value]
+            parts = [_to_storable(one, exact) for one in value]
             if kind is plain and all(part is one for part, one in zip(parts, value, strict=True)):
                 return value
             if fields := getattr(value, "_fields", None):
@@ -558,19 +558,19 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _unmarked(value: Any) -> Any:
+def _from_storable(value: Any) -> Any:
     kind = type(value)
     if kind is tuple and len(value) == 2 and value[0] == MARKUP:
         return Markup(value[1])
     if kind is tuple and len(value) == 4 and value[0] == NAMED:
-        return _named_tuple(value[1], value[2])(*map(_unmarked, value[3]))
+        return _named_tuple(value[1], value[2])(*map(_from_storable, value[3]))
     if kind is tuple and len(value) == 4 and value[0] == ENUM:
         return _member(*value[1:])
     if kind in DICTS:
-        return kind({_unmarked(key): _unmarked(one) for key, one in value.items()})
+        return kind({_from_storable(key): _from_storable(one) for key, one in value.items()})
     if kind is deque:
-        return deque(map(_unmarked, value), value.maxlen)
-    return kind(map(_unmarked, value)) if kind in SEQUENCES else value
+        return deque(map(_from_storable, value), value.maxlen)
+    return kind(map(_from_storable, value)) if kind in SEQUENCES else value
 
 
 @lru_cache(maxsize=100)

@@ -1,4 +1,4 @@
-"""What a server with a log concludes from the answers of the other servers (core/standing.py)."""
+"""What a server with a log concludes from the answers of the other servers (core/store_validation.py)."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from geraft.core.entries import VOTING_DISABLED, Ballot, EntryId
 from geraft.core.log import Log
 from geraft.core.membership import Birth, Configuration, Member, initial_configuration
 from geraft.core.raft import Raft, Settings
-from geraft.core.standing import (
+from geraft.core.store_validation import (
     Conflict,
-    Doubt,
     Outdated,
-    Standing,
+    ServerReport,
+    Suspicion,
     committed_configuration_index,
+    find_store_problem,
     is_spare,
-    objection_to,
 )
 
 LISTED = {f"n{number}": f"host{number}:7001" for number in range(1, 6)}
@@ -68,9 +68,9 @@ def restored() -> Raft:
     )
 
 
-def answer(configuration: Configuration, **changes: Any) -> Standing:
+def answer(configuration: Configuration, **changes: Any) -> ServerReport:
     """The answer of n5, which leads with a later configuration than that of `server`."""
-    standing = Standing(
+    report = ServerReport(
         cluster_id=configuration.birth.cluster_id if configuration.birth else "own",
         node_id="n5",
         store_id="n5",
@@ -81,10 +81,10 @@ def answer(configuration: Configuration, **changes: Any) -> Standing:
         listed=LISTED,
         committed_index=11,
     )
-    return replace(standing, **changes)
+    return replace(report, **changes)
 
 
-def stranger(voters: str = "n1' n2' n3' n4' n5'", birth: Birth = OTHER, **changes: Any) -> Standing:
+def stranger(voters: str = "n1' n2' n3' n4' n5'", birth: Birth = OTHER, **changes: Any) -> ServerReport:
     return answer(members(voters, birth=birth), **{"store_id": "n5'", **changes})
 
 
@@ -140,8 +140,8 @@ HARMLESS = {
 }
 
 
-def objection(raft: Raft, standing: Standing) -> Outdated | Conflict | Doubt | None:
-    return objection_to(raft, "own", LISTED, [standing])
+def objection(raft: Raft, report: ServerReport) -> Outdated | Conflict | Suspicion | None:
+    return find_store_problem(raft, "own", LISTED, [report])
 
 
 @pytest.mark.parametrize("case", OUTDATED)
@@ -156,7 +156,7 @@ def test_rule_21_node_does_not_run_beside_a_cluster(case: str) -> None:
 
 @pytest.mark.parametrize("case", DOUBTS)
 def test_rule_21_node_waits_beside(case: str) -> None:
-    assert isinstance(objection(*DOUBTS[case]), Doubt)
+    assert isinstance(objection(*DOUBTS[case]), Suspicion)
 
 
 @pytest.mark.parametrize("case", HARMLESS)

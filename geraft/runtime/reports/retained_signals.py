@@ -1,4 +1,4 @@
-"""StandingSignal: the last signal of a kind that describes a state. A receiver that connects later still gets it."""
+"""RetainedSignal: the last signal of a kind that describes a state. A receiver that connects later still gets it."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from geraft import signals
 
 STATE_SIGNALS = frozenset({signals.role_changed, signals.leader_changed, signals.configuration_changed})
 """Signals whose last occurrence describes the present state, in every process of a node's directory."""
-STANDING_SIGNALS = STATE_SIGNALS | {signals.leader_confirmed}
+RETAINED_SIGNALS = STATE_SIGNALS | {signals.leader_confirmed}
 """The same in the process that runs the node. leader_confirmed stands until leader_lost."""
 
 
-class StandingSignal:
+class RetainedSignal:
     """A retained signal: the arguments of one sent signal, and the receivers that have got it.
 
     For one thread at a time.
@@ -26,7 +26,7 @@ class StandingSignal:
         self._signal: Any = signal
         self._served: set[int] = set()
 
-    def take_turn(self, receiver: Callable[..., object]) -> bool:
+    def mark_delivered(self, receiver: Callable[..., object]) -> bool:
         """Return whether the receiver is to be called. That is true once for each time that it was newly connected."""
         number = self._signal._connection_number(receiver)
         is_new = number not in self._served

@@ -1,4 +1,4 @@
-"""EntryState: whether a node has entered a cluster, and why it still waits."""
+"""JoinState: whether a node has entered a cluster, and why it still waits."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from geraft.core.founding import Wait
 
 
 @dataclass(slots=True)
-class EntryState:
-    """The start, ListedEntry, VoteDeferral and StandingWatch set these fields. Any thread may read them.
+class JoinState:
+    """The start, ListedEntry, VoteDeferral and StoreValidator set these fields. Any thread may read them.
 
     is_undecided: whether the node has an empty log, and has neither founded nor joined a cluster (core/founding.py).
     wait: the reason why a node with an empty or an outdated store has not entered a cluster yet.

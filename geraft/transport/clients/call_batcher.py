@@ -31,7 +31,7 @@ may only have been waiting for a CPU.
 """
 
 
-class Crowd:
+class CallBatcher:
     """A call batcher: delays the calls of native threads on one stream, so that they are sent in one batch.
 
     A crowd is a set of threads that got their answers together and are about to call again. These threads get the GIL

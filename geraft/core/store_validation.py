@@ -2,9 +2,9 @@
 report. It must not if the store is outdated, is a copy of a running server's store, or conflicts with another cluster
 (docs/hazards.md, rule 21).
 
-The server asks its members and the servers in its list. `objection_to` is pure, and runtime/startup/standing_watch.py
-carries out its result. An answer may be outdated when it arrives. So a store counts as outdated only because of
-committed entries, which stay true.
+The server asks its members and the servers in its list. `find_store_problem` is pure, and
+runtime/startup/store_validator.py carries out its result. An answer may be outdated when it arrives. So a store counts
+as outdated only because of committed entries, which stay true.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class ServerReport:
     """A server's report of its cluster, leader and configuration, sent in answer to another server's query.
 
     leader_id: the id of its leader; "" if it has no leader.
@@ -88,7 +88,7 @@ class OtherHistory(Conflict):
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
+class Suspicion:
     """Result for a suspected conflict or outdated store that the answers do not settle. The server waits, and reports
     the reason. If it is the only voter, it must not lead."""
 
@@ -123,13 +123,13 @@ def committed_configuration_index(raft: RaftState) -> int:
     return max(indexes, default=0)
 
 
-def objection_to(
+def find_store_problem(
     raft: RaftState,
     cluster_id: str,
     listed: Mapping[str, str],
-    answers: Iterable[Standing],
+    answers: Iterable[ServerReport],
     committed_before: EntryId = NO_ENTRY,
-) -> Outdated | Conflict | Doubt | None:
+) -> Outdated | Conflict | Suspicion | None:
     """Return why the server must not continue with its store; None if it may.
 
     Call this after the answers have arrived, so that the server's own log is not older than they are.
@@ -139,7 +139,7 @@ def objection_to(
     member = raft.configuration.members.get(raft.id)
     if member is None or not raft.was_member:
         return None
-    found: Conflict | Doubt | None = None
+    found: Conflict | Suspicion | None = None
     for answer in answers:
         if answer.is_undecided or answer.store_id == raft.store_id:
             continue
@@ -153,14 +153,14 @@ def objection_to(
             if answer.shows_leader:
                 return Outdated(reason)
             advice = "start the other members with the directories that they had last, or see geraft recover"
-            found = found or Doubt(f"{reason}. This node needs a leader to admit it again: {advice}")
+            found = found or Suspicion(f"{reason}. This node needs a leader to admit it again: {advice}")
         elif answer.shows_leader and _expects(answer, raft.id, listed.get(raft.id, member.address)):
             conflict = _conflict_with(answer, raft, cluster_id, listed)
             found = conflict if isinstance(conflict, Conflict) else found or conflict
     return found
 
 
-def _is_of_own_cluster(answer: Standing, raft: RaftState, cluster_id: str) -> bool:
+def _is_of_own_cluster(answer: ServerReport, raft: RaftState, cluster_id: str) -> bool:
     """Return whether the answer has our birth. If our log is from before the birth, a common store is the proof."""
     if birth := raft.configuration.birth_in(cluster_id):
         return answer.birth == birth
@@ -171,7 +171,7 @@ def _is_of_own_cluster(answer: Standing, raft: RaftState, cluster_id: str) -> bo
     return answer.cluster_id == cluster_id and any(member.store_id in stores for member in theirs)
 
 
-def _leads_other_history(answer: Standing, raft: RaftState, cluster_id: str, committed_before: EntryId) -> bool:
+def _leads_other_history(answer: ServerReport, raft: RaftState, cluster_id: str, committed_before: EntryId) -> bool:
     """Return whether we are a learner, and the leader of our voters lacks entries that we have seen committed.
 
     That leader sends us no probe if its log is from before we joined. A leader with other voters may itself be the
@@ -189,7 +189,7 @@ def _leads_other_history(answer: Standing, raft: RaftState, cluster_id: str, com
     return raft.history.differs_from(answer.term_marks, raft.seen_committed)
 
 
-def _why_outdated(raft: RaftState, cluster_id: str, answer: Standing) -> str:
+def _why_outdated(raft: RaftState, cluster_id: str, answer: ServerReport) -> str:
     """Return how the answer proves that our store is outdated; "" if it does not."""
     if not _is_of_own_cluster(answer, raft, cluster_id):
         return ""
@@ -205,7 +205,7 @@ def _why_outdated(raft: RaftState, cluster_id: str, answer: Standing) -> str:
     return ""
 
 
-def _why_superseded(raft: RaftState, cluster_id: str, answer: Standing, address: str) -> str:
+def _why_superseded(raft: RaftState, cluster_id: str, answer: ServerReport, address: str) -> str:
     """Return how the answer shows newer data than that of a sole voter that does not lead; "" if it does not."""
     if not raft.is_only_voter or raft.leader_id:
         return ""
@@ -228,15 +228,15 @@ def _is_earlier(birth: Birth | None, other: Birth | None) -> bool:
     return bool(birth and other and birth.identity == other.identity and birth.generation < other.generation)
 
 
-def _expects(answer: Standing, id: str, address: str) -> bool:
+def _expects(answer: ServerReport, id: str, address: str) -> bool:
     """Return whether the answering server has this member in its list or among its voters."""
     voters = {voter.id: voter.address for voter in answer.configuration.voters}
     return not answer.has_other_name and address in (answer.listed.get(id), voters.get(id))
 
 
 def _conflict_with(
-    answer: Standing, raft: RaftState, cluster_id: str, listed: Mapping[str, str]
-) -> Conflict | Doubt | None:
+    answer: ServerReport, raft: RaftState, cluster_id: str, listed: Mapping[str, str]
+) -> Conflict | Suspicion | None:
     """Return the conflict with a cluster that has a leader and expects this server, if it is another cluster.
 
     Only the smaller of two unrelated clusters stops, so a stray server can't stop a whole cluster.
@@ -264,13 +264,13 @@ def _conflict_with(
         )
         member = answer.configuration.members.get(raft.id)
         if answer.cluster_id != cluster_id:
-            return Doubt(reason)  # the operator may be restoring one machine after the other
+            return Suspicion(reason)  # the operator may be restoring one machine after the other
         if member is None or member.store_id not in ("", raft.store_id):
             return Conflict(reason)  # a second restore of the same backup
     return None
 
 
-def conflict_of_clusters(own_name: str, answer: Standing) -> str:
+def conflict_of_clusters(own_name: str, answer: ServerReport) -> str:
     """Return the message for a server that finds a member of another cluster at an address in its list."""
     return (
         f"the store holds the state of cluster {own_name}, but a member of another cluster,"
@@ -281,7 +281,7 @@ def conflict_of_clusters(own_name: str, answer: Standing) -> str:
 
 
 def conflict_with_original(
-    identity: tuple[str, str, str], run_id: str, homes: Set[str], answers: Mapping[str, Standing]
+    identity: tuple[str, str, str], run_id: str, homes: Set[str], answers: Mapping[str, ServerReport]
 ) -> Conflict | None:
     """Return a conflict if another process runs our store at one of our own addresses.
 
@@ -301,7 +301,7 @@ def conflict_with_original(
     return None
 
 
-def is_spare(store_id: str, birth: Birth | None, configuration_index: int, answers: Iterable[Standing]) -> bool:
+def is_spare(store_id: str, birth: Birth | None, configuration_index: int, answers: Iterable[ServerReport]) -> bool:
     """Return whether the cluster can do without a store that was found under the name of another member.
 
     That is so if the cluster has a leader, and either the original of the store runs or the cluster has replaced it.

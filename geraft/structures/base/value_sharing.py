@@ -1,5 +1,5 @@
-"""Loans: lets a command in a user's subclass of Structures change stored values in place, and then replaces these
-values by copies, so that the user's code keeps no reference into the stored state.
+"""ValueSharing: lets a command in a user's subclass of Structures change stored values in place, and then replaces
+these values by copies, so that the user's code keeps no reference into the stored state.
 
 The command shares the values that it reads or stores, so a change in place takes effect without an assignment, as in
 `self.dict("d").setdefault(key, []).append(1)`. Programs and logs of earlier releases depend on that.
@@ -39,7 +39,7 @@ of the command.
 """
 
 
-class Loans:
+class ValueSharing:
     """Tracks the values that one running command of a subclass shares with the structures.
 
     state: the StructureState that holds the structures.
@@ -50,7 +50,7 @@ class Loans:
     def __init__(self, state: Any, feature_level: int) -> None:
         self._state = state
         self._is_strict = feature_level >= STRICT_LEVEL
-        self._lends_large = feature_level >= LARGE_VALUES_LEVEL
+        self._tracks_large = feature_level >= LARGE_VALUES_LEVEL
         self._keys: dict[tuple[str, Any], None] = {}
         """The (structure name, key) pair of each shared value in a dict or cache."""
         self._messages: list[tuple[str, range]] = []
@@ -112,9 +112,9 @@ class Loans:
                 if 0 <= position < len(items) and id(items[position]) in self._items:
                     yield items, position
 
-    def _lent(self, value: Any) -> Any:
+    def _shared_value(self, value: Any) -> Any:
         """Return what the command gets for a value that stays stored."""
-        return lend(self._changeable(value)) if self._lends_large else self._changeable(value)
+        return lend(self._changeable(value)) if self._tracks_large else self._changeable(value)
 
     def _changeable(self, value: Any) -> Any:
         """Return a stored value that the command may change: a copy if a snapshot may be reading the original."""
@@ -133,9 +133,9 @@ class Loans:
             return method.run(self._state, **given)  # it neither returns nor stores a value
         if method.name in BY_KEY:
             keys = [given["key"]] if "key" in given else given.get("keys", given.get("items", ()))
-            self._lend_values((given["name"], key) for key in keys)
+            self._share_values((given["name"], key) for key in keys)
         else:
-            self._lend_values((change[0], change[1]) for change in given.get("changes", ()))
+            self._share_values((change[0], change[1]) for change in given.get("changes", ()))
         result = method.run(self._state, **given)
         puts = [(given["name"], given["values"])] if method.name == "queue_put" else given.get("puts", ())
         for queue, *_ in puts if result else ():
@@ -144,13 +144,13 @@ class Loans:
                 self._messages.append((queue, range(held.last_number - count + 1, held.last_number + 1)))
         return result
 
-    def _lend_values(self, places: Iterable[tuple[str, Any]]) -> None:
+    def _share_values(self, places: Iterable[tuple[str, Any]]) -> None:
         for name, key in places:
             if (name, key) not in self._keys:
                 self._keys[name, key] = None
                 if (held := self._held(name, "dict", "cache")) and needs_copy(value := held.items.get(key)):
                     held.item_changes(key)
-                    held.items[key] = self._lent(value)
+                    held.items[key] = self._shared_value(value)
 
     # Lists
 
@@ -159,7 +159,7 @@ class Loans:
 
     def _call_on_list(self, method: Method[..., Any], given: Mapping[str, Any]) -> Any:
         if method.name == "list_get":
-            self._lend_items(given["name"], given["place"])
+            self._share_items(given["name"], given["place"])
             return method.run(self._state, **given)
         length = len(self._items_of(given["name"]))
         result = method.run(self._state, **given)
@@ -169,7 +169,7 @@ class Loans:
             return [item if id(item) in self._items else self._changeable(item) for item in result]
         return copy_value(result)
 
-    def _lend_items(self, name: str, place: Any) -> None:
+    def _share_items(self, name: str, place: Any) -> None:
         if not (held := self._held(name, "list")):
             return
         part = slice(place, place + 1 or None) if isinstance(place, int) else slice(*place)
@@ -177,7 +177,7 @@ class Loans:
             value = held.items[position]
             if needs_copy(value) and id(value) not in self._items:
                 held.thaw()
-                value = held.items[position] = self._lent(value)
+                value = held.items[position] = self._shared_value(value)
                 self._items[id(value)] = value
                 if (known := self._positions.setdefault(name, set())) is not None:
                     known.add(position)

@@ -12,7 +12,7 @@ from geraft.calls.requests import Call
 from geraft.kv import KeyValueApp, put
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport.clients import call_client_frames, crowd
+from geraft.transport.clients import call_batcher, call_client_frames
 from geraft.transport.clients.call_client_frames import FramedCallStream
 
 WRITE = put("a", b"1")
@@ -45,17 +45,17 @@ def sent(client: Client, monkeypatch: pytest.MonkeyPatch) -> list[tuple[FramedCa
 
 @pytest.fixture
 def endless_timer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crowd, "SECONDS_PER_CALL", 600.0)
-    monkeypatch.setattr(crowd, "SECONDS_MAX", 600.0)
+    monkeypatch.setattr(call_batcher, "SECONDS_PER_CALL", 600.0)
+    monkeypatch.setattr(call_batcher, "SECONDS_MAX", 600.0)
     monkeypatch.setattr(call_client_frames, "LOOK_SECONDS", 600.0)  # this check sends the queue as well
 
 
-def expect(client: Client, sent: list[tuple[FramedCallStream, int]], count: int) -> crowd.Crowd:
+def expect(client: Client, sent: list[tuple[FramedCallStream, int]], count: int) -> call_batcher.CallBatcher:
     """Put the client's stream into the state that follows a message with so many answers."""
     client.apply(WRITE)
     stream, _ = sent.pop()
-    stream._hub.call(stream._crowd.expect, count)
-    return stream._crowd
+    stream._hub.call(stream._batcher.expect, count)
+    return stream._batcher
 
 
 @pytest.mark.usefixtures("endless_timer")
@@ -70,16 +70,16 @@ def test_threads_that_call_again_share_each_message(client: Client, sent: list[t
 @pytest.mark.usefixtures("endless_timer")
 def test_large_crowd_sends_in_parts(client: Client, sent: list[tuple[FramedCallStream, int]]) -> None:
     expect(client, sent, 1000)
-    with ThreadPoolExecutor(crowd.CALLS_MAX) as threads:
-        list(threads.map(client.apply, [WRITE] * crowd.CALLS_MAX))
-    assert [count for _, count in sent] == [crowd.CALLS_MAX]
+    with ThreadPoolExecutor(call_batcher.CALLS_MAX) as threads:
+        list(threads.map(client.apply, [WRITE] * call_batcher.CALLS_MAX))
+    assert [count for _, count in sent] == [call_batcher.CALLS_MAX]
 
 
 def test_calls_are_sent_and_stop_waiting_if_the_others_do_not_come(
     client: Client, sent: list[tuple[FramedCallStream, int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(crowd, "PAUSE_SECONDS", 600.0)
-    for _ in range(crowd.ABSENT_MAX):
+    monkeypatch.setattr(call_batcher, "PAUSE_SECONDS", 600.0)
+    for _ in range(call_batcher.ABSENT_MAX):
         absent = expect(client, sent, 1000)
         client.apply(WRITE)
         wait_until("its time is up", lambda absent=absent: not absent.holds(1))
@@ -102,4 +102,4 @@ def test_threads_that_joined_late_get_a_time_of_their_own(
 def test_answers_to_one_caller_make_no_crowd(client: Client, sent: list[tuple[FramedCallStream, int]]) -> None:
     client.apply_many([WRITE] * 8)
     stream, _ = sent.pop()
-    assert not stream._crowd.holds(1)
+    assert not stream._batcher.holds(1)
