@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import pkgutil
 import re
 import subprocess
 import sys
@@ -178,6 +179,14 @@ def test_every_place_in_the_table_of_the_architecture_exists() -> None:
     for name, symbol in places:
         path = ROOT / name if name.startswith(("plugins/", "proto/")) else ROOT / "geraft" / name
         assert re.search(rf"\b{symbol}\b", path.read_text()), f"{name} has no {symbol}"
+
+
+def test_every_function_in_the_life_of_a_write_exists() -> None:
+    section = (DOCS / "architecture.md").read_text().partition("## Life of a write")[2].partition("\n## ")[0]
+    places = re.findall(r"`([\w/]+)\.py`, `([\w.]+)`", section)
+    assert len(places) == 12
+    for path, name in places:
+        assert callable(pkgutil.resolve_name(f"geraft.{path.replace('/', '.')}:{name}"))
 
 
 @cache
