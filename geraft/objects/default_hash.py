@@ -16,7 +16,6 @@ from zlib import crc32
 
 import msgpack
 
-from geraft.common.no_ops import do_nothing
 from geraft.objects.registry import by_kind
 from geraft.objects.snapshots import has_snapshot_methods, pieces_of
 from geraft.objects.values import Unserializable, pack
@@ -53,11 +52,12 @@ def add_variables(hash: bytes, checksums: dict[str, int]) -> bytes:
     return version + blake2b(hash + pack(sorted(map(list, checksums.items()))), digest_size=16).digest()
 
 
-def checksum_of(name: str, value: Any, on_piece: Callable[[bytes], object] = do_nothing) -> int:
+def checksum_of(name: str, value: Any, on_piece: Callable[[bytes], object] | None = None) -> int:
     """Return the CRC-32 of an attribute in its comparable encoding, and pass each piece of that to on_piece."""
     checksum = 0
     for piece in pieces_of({name: value}, pack_comparably):
-        on_piece(piece)
+        if on_piece is not None:
+            on_piece(piece)
         checksum = crc32(piece, checksum)
     return checksum
 
