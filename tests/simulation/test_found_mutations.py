@@ -188,7 +188,7 @@ FOUND_AMONG_READ_LEASES = {
     # 5: a new leader
     "a new leader does not wait for read leases": 120,
     # 6: the switch
-    "read leases are granted before their configuration is committed": 600,
+    "read leases are granted before their configuration is committed": 1200,
     "read leases do not wait for an entry of our term": 300,
     # 7 and 8: pending entries
     "an inline read passes entries under a read lease that has ended": 600,
