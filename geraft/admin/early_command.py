@@ -1,8 +1,8 @@
 """Runs `manage.py geraft` or `flask geraft` while the site is still loading, if the site's own code is about to open
 the node.
 
-A framework loads a site before it runs a command, and many sites query while they load. Such a query would found a
-cluster in the directory that is to be restored, or wait for the majority whose loss is to be repaired.
+A framework loads a site before it runs a command, and many sites query while they load. Before `restore`, such a
+query would create a new cluster in the empty directory. Before `recover`, it would wait for a majority that is lost.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""frozen_dataclass: the decorator of events, effects and messages."""
+"""frozen_dataclass: the decorator of events, effects and messages. Only type checkers treat their fields as frozen."""
 
 from __future__ import annotations
 

@@ -32,8 +32,9 @@ replace a dead leader."""
 def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> None:
     """Confirm the read at once if the leader's lease allows that. Otherwise queue it for the next heartbeat round.
 
-    All waiting reads share that round. Where read leases are not in use, the round for a lease read asks the followers
-    for the leases on which the exclusive lease rests. These delay the next election, which a read lease does not.
+    All waiting reads share that round. If the cluster does not use read leases (read_leases.py), a lease read also
+    makes the round ask each follower to vote for no other server for a while. With a quorum of these grants, the leader
+    has the exclusive lease. The grants delay the next election, which a read lease does not.
     """
     if request.lease:
         if not raft.configuration.has_read_leases and not raft.read_lease.is_wanted(raft.now):
@@ -49,8 +50,8 @@ def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> N
 def start_read_round(raft: RaftState, leader: Leadership) -> None:
     """Start a heartbeat round for the waiting reads (6.4, step 1).
 
-    No round starts while another one is running, or before an entry of our term is committed. In quarantine no round
-    starts either, and the reads wait for the next leader.
+    No round starts while another one is running, or before an entry of our term is committed. While our state has
+    diverged (quarantine.py), no round starts either, and the reads wait for the next leader.
 
     The round goes only to as many followers as a quorum needs. They are the followers that answered fastest the last
     time that all followers got a heartbeat.

@@ -46,7 +46,9 @@ def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
         return  # the leader probes again once a heartbeat reply reports the loss
     wanted = message.last_entry
     if raft.app.wants_replacement and raft.app.on_probation:
-        raft.emit(FailProbation())  # only now, because without a healthy leader the probation is the only way out
+        # Give up our suspect state only now that a leader offers another. Without such a leader, only a passed state
+        # check could end our quarantine (quarantine.py).
+        raft.emit(FailProbation())
         return
     renews = raft.app.wants_replacement and wanted.index > raft.app.last_wrong_index
     if renews and raft.snapshots.fetching is not None and raft.snapshots.fetching.leader == message.sender:

@@ -1,4 +1,4 @@
-"""SignalListener: passes the signals of a node in another process to the receivers in this process."""
+"""SignalListener: passes the blinker signals of a node in another process to their receivers in this process."""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
-"""The role "spawn": the node of a directory runs in a process of its own, called the node process (docs/processes.md).
+"""Runs the node of a data directory in a separate process, the node process, if the directory is opened with
+role="spawn" (docs/processes.md).
 
 Processes with this role compete for the lock of the store like any others (takeover.py). The winner does not run the
-node: it passes the lock to a new interpreter, and attaches. So at most one node process exists, or is starting.
+node: it passes the lock to a new interpreter, and connects to it as a client. So at most one node process exists, or is
+starting.
 
-The node process lives as long as one of its users does (process_users.py).
+The node process lives as long as one of the processes that use it does (process_users.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""SpaceReclaimer: replaces the snapshots on a low disk, so that deleted data frees its space."""
+"""SpaceReclaimer: makes new snapshots when disk space is low, so that the older ones, which still hold deleted data,
+can be removed."""
 
 from __future__ import annotations
 
@@ -12,8 +13,8 @@ from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 FREE_SECONDS = 10.0
 """The shortest time between two attempts to free space."""
 EMPTY_ENTRIES = 120
-"""Number of empty entries that follow a write on a low disk, one a second. A node makes a snapshot only at a new entry,
-and needs two snapshots for each file that it has emptied."""
+"""Number of empty entries that follow a write on a low disk, one a second. A node makes a snapshot only at a new entry.
+It keeps two snapshots, so it can delete a data file only after two new ones that do not refer to that file."""
 
 
 class SpaceReclaimer:

@@ -1,7 +1,7 @@
 """Finds the newest version of a database in any process of the machine, without a lock.
 
-The connections of a process share the open files and the cached nodes of a database. The process closes the files a few
-seconds after its last statement, because an open file keeps its space after the node has deleted it.
+The connections of a process share the open files and the cached parts of the page map (page_map.py). The process closes
+the files a few seconds after its last statement, because an open file keeps its space after the node has deleted it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ IDLE_SECONDS = 2.0
 
 
 class NewestVersion(NamedTuple):
-    """A version that a root file has shown. stored: the bytes of that file. lineage: as in RootRecord."""
+    """A version that was read from the root file, which points to the newest version of a database (roots.py).
+
+    stored: the bytes of that file.
+    lineage: random bytes that change whenever a version does not follow from the previous one, as after a restore.
+    """
 
     stored: bytes
     lineage: bytes

@@ -1,4 +1,9 @@
-"""PageStore: the newest version of one database and its staged pages. Only the applier uses it."""
+"""PageStore: writes the commits of one database to its files. Only the applier uses it.
+
+Changed pages are appended to data files. A tree, the map, leads from each page number to its block, and the root of
+that tree identifies a version. Cleaning copies the live blocks out of old files, so that these can be deleted. Staged
+pages belong to a large transaction that is not committed yet.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ from geraft.pages.files.version import Pages, Version, in_batches
 from geraft.pages.state import Head
 
 BATCH_COMMITS_MAX = 16
-"""Maximum number of commits that are written behind under one root."""
+"""Maximum number of postponed commits that are written together, as one new version."""
 ENTRIES_AT_ONCE = 16384
 """Number of entries of the map that a large commit changes in one write. This bounds the memory."""
 CLEANED_PER_APPENDED = 6
@@ -43,7 +48,7 @@ class PageStore:
     after an error. The constructor and all methods raise StorageError.
 
     version: the version with which the store begins. The constructor reads its map.
-    lineage: as in RootRecord.
+    lineage: random bytes that change whenever a version does not follow from the previous one, as after a restore.
     budget: the space for cleaning, which the stores of a node share.
     head: the version that the files hold. It lags while commits are postponed.
     has_unused_files: whether the store has stopped using a file. The caller deletes such files, and resets this.

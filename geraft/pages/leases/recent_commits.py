@@ -1,7 +1,8 @@
-"""RecentCommits: the commits of one database that this leader has appended lately.
+"""RecentCommits: the leader's cache of the latest transactions of one database, with which the next writer can begin
+although the files of its own machine still lag.
 
-A writer gets these commits with its lease, and lays them over the page store of its machine. So it waits neither for
-that machine's node nor for a write to the page store.
+A writer gets these commits with its write lease, and applies them in memory on top of the page store of its machine
+(db/overlay.py). So it waits neither for that machine's node nor for a write to the page store.
 """
 
 from __future__ import annotations

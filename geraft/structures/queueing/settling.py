@@ -1,4 +1,8 @@
-"""The writes that acknowledge or return taken messages, and their handling of an outage of the cluster."""
+"""The writes that acknowledge or return taken messages, and their handling of an outage of the cluster.
+
+The cluster reserves a taken message for its taker with a claim, which expires. A Lease is the object with which the
+taker's process renews that claim.
+"""
 
 from __future__ import annotations
 
@@ -130,6 +134,7 @@ def _send_acknowledgements(
         if transaction is not None:
             return call_store(store.queues_exchange, claims, *transaction.parts(), [], 0)[0]
     except FeatureLevelTooLow:
+        # The cluster lacks the combined command, so check the claims, commit, and acknowledge one after the other.
         status_of = store.with_options(consistency="linearizable").claim_standing
         if transaction is not None and all(status_of(*claim) for claim in claims) and not transaction.commit_in_steps():
             return None
