@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 from geraft.calls.request_writes import housekeeping
 from geraft.calls.web_requests import may_have_committed
 from geraft.common.logs import Logger
-from geraft.common.no_ops import do_nothing
 from geraft.common.time_limits import CALL_SECONDS, call_limit
 from geraft.errors import (
     CommandTooLarge,
@@ -159,7 +158,7 @@ class Node(Protocol):
 
 
 def readiness(
-    node: Node | Callable[[], Node], log: Callable[[str, object], object] = do_nothing
+    node: Node | Callable[[], Node], log: Callable[[str, object], object] = lambda message, reason: None
 ) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status (200 or 503) and the JSON body of a readiness check for a load balancer.
 

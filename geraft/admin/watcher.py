@@ -14,7 +14,6 @@ from geraft.admin.picture import ClusterSample, Figures, events_between, leader_
 from geraft.admin.survey import query_status, survey_members
 from geraft.calls.readiness_read import read_seconds_max
 from geraft.common.logs import Logger
-from geraft.common.no_ops import return_empty_tuple
 from geraft.common.time_limits import DefaultSeconds, time_limits
 from geraft.doctor.faults import confirm_faults, faults_in
 from geraft.errors import GeraftError, ReadTimeout
@@ -120,7 +119,7 @@ class Watcher:
         *,
         interval_seconds: float = INTERVAL_SECONDS,
         answer_seconds: float = ANSWER_SECONDS,
-        earlier: Callable[[], Iterable[tuple[float, str, str]]] = return_empty_tuple,
+        earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
         summarize: Callable[[ClusterSample, ClusterSample | None], Figures] = picture_of,
     ) -> None:
         """Create the watcher.

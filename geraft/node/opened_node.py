@@ -22,7 +22,6 @@ from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
 from geraft.common.logs import Logger
-from geraft.common.no_ops import return_empty_tuple, return_none
 from geraft.common.this_process import is_shell_or_command
 from geraft.common.time_limits import time_limits
 from geraft.errors import (
@@ -79,10 +78,6 @@ IDLE_SECONDS = 1.0
 class AppUsed(ConfigError):
     """Raised if the app object has already been used by a node in this process or its parent, and no class was given
     from which to create a new object."""
-
-
-def _advise_passing_the_class(name: str) -> str:
-    return "pass that class"
 
 
 class OpenedNode(NodeMethods):
@@ -152,7 +147,7 @@ class OpenedNode(NodeMethods):
         self,
         make_storage: Callable[[], DiskStorage],
         make_node: Callable[[DiskStorage], RaftNode],
-        make_moved_node: Callable[[DiskStorage], RaftNode | None] = return_none,
+        make_moved_node: Callable[[DiskStorage], RaftNode | None] = lambda storage: None,
         *,
         id: str,
         addresses: Iterable[str],
@@ -161,8 +156,8 @@ class OpenedNode(NodeMethods):
         tls: Tls | None,
         timeout_seconds: float,
         app: str = "",
-        advise_app: Callable[[str], str] = _advise_passing_the_class,
-        abilities: Callable[[], Iterable[str]] = return_empty_tuple,
+        advise_app: Callable[[str], str] = lambda name: "pass that class",
+        abilities: Callable[[], Iterable[str]] = tuple,
         launcher: Launcher | None = None,
         backup: ContinuousBackup | None = None,
         opener: Opener | None = None,

@@ -19,7 +19,7 @@ from typing import Any
 
 from geraft.common.kept_sources import keep_sources
 from geraft.common.logs import Logger
-from geraft.common.no_ops import do_nothing, return_false
+from geraft.common.no_ops import return_false
 from geraft.common.this_process import note_loaded_site
 from geraft.node.gunicorn_master import NO_EARLY_START, find_worker, worker_has
 
@@ -33,7 +33,7 @@ RETRY_SECONDS_MAX = 30.0
 _unfinished_loads: list[Callable[[], object]] = []
 
 
-def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[], object] = do_nothing) -> None:
+def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[], object] = lambda: None) -> None:
     """If a web server is loading the caller's site, call `open_node` in the background in each of its workers, until
     it succeeds. Otherwise open nothing. Never waits for the node.
 

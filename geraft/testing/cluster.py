@@ -25,7 +25,6 @@ from typing import IO, Self, TypeVar
 
 import geraft
 from geraft.client import Client
-from geraft.common.no_ops import return_empty_tuple
 from geraft.common.platform import stands_still
 from geraft.common.time_limits import DefaultSeconds, call_limit, time_limits
 from geraft.errors import GeraftError
@@ -260,9 +259,9 @@ class Cluster:
         members: Mapping[str, str] | None = None,
         listen: Mapping[str, str] | None = None,
         options: Iterable[str] = (),
-        options_of: Callable[[str], Iterable[str]] = return_empty_tuple,
+        options_of: Callable[[str], Iterable[str]] = lambda node: (),
         patched: int = 0,
-        prefix_of: Callable[[str], Iterable[str]] = return_empty_tuple,
+        prefix_of: Callable[[str], Iterable[str]] = lambda node: (),
         certificates: Certificates | None = None,
         secret: str | None = None,
     ) -> None:
@@ -525,7 +524,7 @@ class LinkedCluster(Cluster):
         size: int = 3,
         *,
         options: Iterable[str] = (),
-        options_of: Callable[[str], Iterable[str]] = return_empty_tuple,
+        options_of: Callable[[str], Iterable[str]] = lambda node: (),
         patched: int = 0,
         certificates: Certificates | None = None,
         secret: str | None = None,
@@ -571,7 +570,7 @@ class NamespacedCluster(Cluster):
         size: int = 3,
         *,
         options: Iterable[str] = (),
-        options_of: Callable[[str], Iterable[str]] = return_empty_tuple,
+        options_of: Callable[[str], Iterable[str]] = lambda node: (),
         patched: int = 0,
         certificates: Certificates | None = None,
         secret: str | None = None,

@@ -228,7 +228,7 @@ class Run:
 
     def name_cluster_in_secret(self) -> None:
         if self.has_secret and (leaders := self._leaders()):
-            self.named = self.rng.choice(leaders).store_membership.identity
+            self.named = self.rng.choice(leaders).server_report.identity
             self.note("secret named", self.named)
 
     def partition(self) -> None:

@@ -114,8 +114,8 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
                 if not is_here:
                     return []
                 if iscoroutinefunction_partial(job.func):
-                    return self._run_coroutine(run_coroutine_job(JobWithoutMisfireCheck(job), *about))
-                return run_job(JobWithoutMisfireCheck(job), *about)
+                    return self._run_coroutine(run_coroutine_job(InTime(job), *about))
+                return run_job(InTime(job), *about)
         except GeraftError as error:
             self._logger.error(
                 'Run of job "%s" was missed, as the cluster did not assign it to a process: %s', job, error
@@ -153,7 +153,7 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
             self._coroutines.discard(running)
 
 
-class JobWithoutMisfireCheck:
+class InTime:
     """A proxy for a job that disables APScheduler's misfire check.
 
     It is used for a run that began in time, so that APScheduler does not skip the run if the cluster was slow to assign

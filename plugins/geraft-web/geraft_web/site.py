@@ -18,7 +18,6 @@ from geraft import Client, OpenedNode, RaftNode
 from geraft.admin.command import Failed
 from geraft.admin.watcher import Watcher
 from geraft.common.logs import Logger, audit, recent
-from geraft.common.no_ops import return_empty_tuple
 from geraft.errors import AccessDenied, ConfigError, GeraftError, ReadFailed, Refused
 from geraft.web import RETRY_SECONDS, answer_to
 from geraft_web.data import Missing, Unexpected, finite
@@ -70,7 +69,7 @@ class Site:
         cluster: Cluster | Callable[[], Cluster],
         role: Role,
         hosts: Iterable[str],
-        earlier: Callable[[], Iterable[tuple[float, str, str]]] = return_empty_tuple,
+        earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
     ) -> None:
         """Create the application. site() describes cluster, role and hosts.
 
