@@ -68,7 +68,7 @@ def test_cluster_info_has_the_address_of_the_leader_that_it_names() -> None:
         raft = SimpleNamespace(id="c", term=1, leader_id="a", configuration=members("a", "b", "c"))
         parts: Any = SimpleNamespace(
             raft=raft,
-            entry=SimpleNamespace(is_undecided=False),
+            join_state=SimpleNamespace(is_undecided=False),
             identity=SimpleNamespace(cluster_id="cluster"),
             applier=SimpleNamespace(cluster_state=ClusterState.decode(b"")),
         )
