@@ -1,4 +1,4 @@
-# Everything runs in .venv, which is created at its first use. To choose the interpreter: make PYTHON=/path/to/python3.12 ...
+# Everything runs in .venv, which is created at its first use. To choose the interpreter: make PYTHON=/path/to/python3.15 ...
 SHELL := /bin/sh
 VENV := .venv
 PYTHON ?= $(shell tools/find-python)
@@ -9,8 +9,7 @@ BIN := $(VENV)/bin
 INSTALL := -m pip --disable-pip-version-check --quiet install --no-build-isolation --no-compile
 # Without stored bytecode, each of the hundreds of processes that the tests start would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
-VERSIONS := 3.11 3.12 3.13 3.14 3.15
-DJANGO6_VERSIONS := $(filter-out 3.11,$(VERSIONS))
+VERSIONS := 3.14 3.15
 OTHER_VERSIONS = $(filter-out $(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])'),$(VERSIONS))
 PLUGINS := $(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg)))
 SETTINGS := setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg)
@@ -24,7 +23,7 @@ FIRST_TIER := not (slow or extended or long)
 
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
-	test-django6 chromium test-programs environments prove fuzz lint types fix proto bench bench-peers bench-models \
+	test-django5 chromium test-programs environments prove fuzz lint types fix proto bench bench-peers bench-models \
 	bench-grown bench-pages reference docs release clean
 
 help: ## Show this list
@@ -61,7 +60,7 @@ test-programs:
 
 # One target after the other, also with --jobs: each of them keeps two cores busy.
 test-all: ## Before a release: all three tiers of tests, all Pythons and the lowest versions: 30 minutes or more
-	@for target in test test-rest test-django6 test-lowest environments test-pythons; do \
+	@for target in test test-rest test-django5 test-lowest environments test-pythons; do \
 		echo "== make $$target"; $(SUBMAKE) $$target || exit 1; \
 	done
 
@@ -92,8 +91,8 @@ test-lowest: $(VENV)-lowest/suite ## `make test` and the longer tests that depen
 	$(VENV)-lowest/bin/python -m pytest -q -m "(slow or extended) and not long" $(SIDE_BY_SIDE) \
 		plugins/geraft-flask tests/db/test_dialect*.py tests/db/test_table_races.py tests/backups/test_buckets.py
 
-test-django6: $(VENV)-django6/suite ## The tests of the Django plugin with Django 6, which needs Python 3.12 or later
-	$(VENV)-django6/bin/python -m pytest -q -m "not long" plugins/geraft-django $(SIDE_BY_SIDE)
+test-django5: $(VENV)-django5/suite ## The tests of the Django plugin with Django 5.2, the oldest supported release
+	$(VENV)-django5/bin/python -m pytest -q -m "not long" plugins/geraft-django $(SIDE_BY_SIDE)
 
 environments: ## Prepare test-pythons: install missing Pythons with micromamba, and create their environments
 	tools/install-python $(OTHER_VERSIONS)
@@ -143,7 +142,7 @@ release: $(VENV)/release ## Build the packages, check them, and run the demo fro
 	$(BIN)/python tools/release $(VERSION)
 
 clean: ## Remove the environments and all generated files
-	rm -rf $(VENV) $(VENV)-lowest $(VENV)-django6 $(addprefix $(VENV)-,$(VERSIONS)) .pythons *.egg-info build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(VENV)-lowest $(VENV)-django5 $(addprefix $(VENV)-,$(VERSIONS)) .pythons *.egg-info build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(VENV)/made:
@@ -174,12 +173,10 @@ $(VENV)-lowest/suite: $(SETTINGS) tools/lowest_versions.py
 	$(@D)/bin/python $(INSTALL) --no-deps flask-session==0.8.0 msgspec
 	@touch $@
 
-$(VENV)-django6/suite: $(SETTINGS)
-	[ -n "$$(tools/find-python $(DJANGO6_VERSIONS))" ] || tools/install-python $(firstword $(DJANGO6_VERSIONS))
-	@[ -n "$$(tools/find-python $(DJANGO6_VERSIONS))" ] || { echo "Django 6 needs one of the Pythons $(DJANGO6_VERSIONS)" >&2; exit 1; }
-	[ -f $(@D)/made ] || tools/make-venv "$$(tools/find-python $(DJANGO6_VERSIONS))" $(@D)
+$(VENV)-django5/suite: $(SETTINGS)
+	[ -f $(@D)/made ] || tools/make-venv "$(PYTHON)" $(@D)
 	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -e '.[test,db]' -e plugins/geraft-django -e plugins/geraft-jobs \
-		'django>=6,<7' gunicorn pytest-timeout pytest-xdist
+		'django>=5.2,<6' gunicorn pytest-timeout pytest-xdist
 	@touch $@
 
 $(VENV)/peers: setup.cfg pyproject.toml plugins/geraft-django/setup.cfg | $(VENV)/made

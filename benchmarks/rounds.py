@@ -5,14 +5,11 @@ from __future__ import annotations
 import statistics
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from web_worker import format_ratio
 
-SiteT = TypeVar("SiteT")
 
-
-def compare(
+def compare[SiteT](
     title: str,
     sites: dict[str, SiteT],
     measurements: Iterable[Callable[[SiteT], dict[str, float]]],

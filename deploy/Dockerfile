@@ -1,9 +1,9 @@
 # docker build --file deploy/Dockerfile --tag geraft .      in the root of the source
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 COPY . /source
 RUN pip wheel --no-deps --wheel-dir /wheels /source /source/plugins/geraft-web
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=build /wheels /wheels
 RUN pip install --no-cache-dir "$(echo /wheels/geraft-*.whl)[fsspec]" /wheels/geraft_web-*.whl \
     && useradd --system --uid 10001 geraft \

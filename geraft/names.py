@@ -215,7 +215,7 @@ def check_text(text: str, what: str) -> str:
     """
     try:
         text.encode()
-    except (AttributeError, UnicodeEncodeError):
+    except AttributeError, UnicodeEncodeError:
         raise ConfigError(f"{what} must be text that is valid UTF-8, not {abridged(text)}") from None
     return text
 

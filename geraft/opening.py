@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 import geraft.common.same_release
 import geraft.storage
@@ -46,12 +46,10 @@ from geraft.transport.serving.listening_sockets import bind
 APP_USED = "a node of this process or its parent already used this app object: pass its class instead"
 
 App = SimpleRaftApp | RaftApp
-Object = TypeVar("Object", bound=ReplicatedObject)
-Handle = TypeVar("Handle", bound=AppHandle)
 
 
 @overload
-def open(
+def open[Object: ReplicatedObject](
     directory: str | os.PathLike[str],
     app: Callable[[], Object],
     *,
@@ -70,7 +68,7 @@ def open(
     backup: ContinuousBackup | str | None = None,
 ) -> Object: ...
 @overload
-def open(
+def open[Handle: AppHandle](
     directory: str | os.PathLike[str],
     app: type[Handle],
     *,

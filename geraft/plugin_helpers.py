@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from geraft.common.logs import Logger
 from geraft.threads.forked_greenlets import daemon_thread
 
 __all__ = ["Logger", "daemon_thread", "ignores_attached"]
 
-_Receiver = TypeVar("_Receiver", bound=Callable[..., object])
 
-
-def ignores_attached(receiver: _Receiver) -> _Receiver:
+def ignores_attached[Receiver: Callable[..., object]](receiver: Receiver) -> Receiver:
     """Mark a function or a method as a receiver that needs only the signals of nodes in its own process.
 
     When the node runs in another process, geraft normally fetches its signals for the receivers in this process. A

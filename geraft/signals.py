@@ -150,7 +150,7 @@ class _Signal(NamedSignal):
         if sender is ANY:
             self._numbers.pop(_key_of(receiver), None)
 
-    def receivers_for(self, sender: Any) -> Generator[Callable[..., Any], None, None]:
+    def receivers_for(self, sender: Any) -> Generator[Callable[..., Any]]:
         yield from sorted(super().receivers_for(sender), key=self._connection_number)
 
     def _connection_number(self, receiver: Callable[..., Any]) -> int:

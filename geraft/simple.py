@@ -297,7 +297,7 @@ class _SimpleAppAdapter(RaftApp, SimpleAdapter, OffersExtras):
         self._counts_at[snapshot_index] = self._counts()
         try:
             return _begin_snapshot(self.app)
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise  # a newer copy may replace this one, and its error would be lost
         except BaseException as error:
             return partial(_raise, error)

@@ -356,7 +356,8 @@ class SiteSettings(NamedTuple):
             backup = ContinuousBackup(
                 self.backup_url, self.backup_key_file, self.backup_keep_days, self.backup_segment_seconds
             )
-        return Site(**shared | {"app": app, "timeout_seconds": self.open_timeout_seconds, "backup": backup})
+        own: dict[str, Any] = {"app": app, "timeout_seconds": self.open_timeout_seconds, "backup": backup}
+        return Site(**shared | own)
 
 
 def _is_package(directory: Path) -> bool:
@@ -455,7 +456,7 @@ def _number(name: str, value: Any) -> Any:
 def _seconds(value: Any) -> float:
     try:
         seconds = float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         seconds = 0.0
     if not 0 < seconds < 1e9:
         raise ConfigError(f"it must be a number of seconds above 0, not {value!r}")

@@ -473,23 +473,18 @@ class _TrackedNode:
     ) -> bytes:
         timeout_seconds = call_limit(timeout_seconds)
         visit = self._present.get()
-        answer: bytes
+        read: Callable[..., bytes] = self._node.read
         if visit is not None and consistency == "stale" and not min_index:
             if visit.node_lags:
-                answer = self._node.read(request, None, timeout_seconds)
-                return answer
+                return read(request, None, timeout_seconds)
             index = visit.settle(self._node, timeout_seconds)
             try:
-                answer = self._node.read(
-                    request, "stale", min(timeout_seconds, BEHIND_SECONDS), min_index=index, **freshness
-                )
-                return answer
+                return read(request, "stale", min(timeout_seconds, BEHIND_SECONDS), min_index=index, **freshness)
             except ReadTimeout:  # the node lags, or the cluster was recovered and has lower indexes
                 consistency, freshness = None, {}
                 visit.wrote(self._node)
                 visit.node_lags = True
-        answer = self._node.read(request, consistency, timeout_seconds, min_index=min_index, **freshness)
-        return answer
+        return read(request, consistency, timeout_seconds, min_index=min_index, **freshness)
 
     def _note(self) -> None:
         visit = self._present.get()

@@ -82,7 +82,7 @@ class Machine:
         try:
             with browser.open(request, timeout=30) as response:
                 return json.load(response)
-        except (OSError, HTTPException, json.JSONDecodeError):
+        except OSError, HTTPException, json.JSONDecodeError:
             return None
 
     def wait_for_page(self, path: str) -> Any:

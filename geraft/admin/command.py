@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from geraft.web import SiteNames
 
 Verb = TypeVar("Verb", bound=Callable[..., Any])
-Checked = TypeVar("Checked")
 
 
 VERB_SYNONYMS = {
@@ -107,7 +106,7 @@ class VerbGroup(click.Group):
             message = _hide_secrets(error.format_message())
             click.echo(f"{path}: {one_line(message)} (see {path} --help)", err=True)
             exit_code = 2 if isinstance(error, click.UsageError) else 1
-        except (click.Abort, KeyboardInterrupt):
+        except click.Abort, KeyboardInterrupt:
             click.echo("geraft: interrupted", err=True)
             exit_code = 1
         except BrokenPipeError:  # the reader of the output has closed the pipe, as `head` does
@@ -203,7 +202,7 @@ class LazyVerbGroup(VerbGroup):
         return added
 
 
-def convert_or_fail(
+def convert_or_fail[Checked](
     kind: click.ParamType[Any],
     check: Callable[[], Checked],
     parameter: click.Parameter | None,
@@ -436,11 +435,11 @@ class AppFactoryParam(ParamType[Callable[[], Any]]):
             self.fail(f"{value!r} is a {type(found).__name__}, not a class or function", parameter, context)
         if context is not None:
             context.meta[_APP_NAME] = value
-        factory = found
-        return factory
+        imported: Callable[[], Any] = found
+        return imported
 
 
-def seeds_option(verb: Verb) -> Verb:
+def seeds_option[Verb: Callable[..., Any]](verb: Verb) -> Verb:
     return click.option(
         "--seeds",
         type=AddressesParam(),
@@ -452,7 +451,7 @@ def seeds_option(verb: Verb) -> Verb:
     )(verb)
 
 
-def group_option(verb: Verb) -> Verb:
+def group_option[Verb: Callable[..., Any]](verb: Verb) -> Verb:
     """Add the options --group and --tls-dir, which a verb needs besides the addresses to reach running nodes."""
     return click.option(
         "--group",
@@ -463,7 +462,7 @@ def group_option(verb: Verb) -> Verb:
     )(tls_option(verb))
 
 
-def tls_option(verb: Verb) -> Verb:
+def tls_option[Verb: Callable[..., Any]](verb: Verb) -> Verb:
     """Add the option --tls-dir. The verb gets no parameter for it, and calls current_credentials() instead."""
     return click.option(
         "--tls-dir",
@@ -542,7 +541,7 @@ def client_of(seeds: Sequence[str], timeout_seconds: float, group: str) -> Clien
     return Client(seeds, timeout_seconds, group=group, tls=tls)
 
 
-def cluster_options(verb: Verb) -> Verb:
+def cluster_options[Verb: Callable[..., Any]](verb: Verb) -> Verb:
     """Add the options that are needed to reach a cluster: --seeds, --group and --tls-dir."""
     return seeds_option(group_option(verb))
 
@@ -560,7 +559,7 @@ def make_timeout_option(default_seconds: float, help: str) -> Callable[[Verb], V
     )
 
 
-def timeout_option(verb: Verb) -> Verb:
+def timeout_option[Verb: Callable[..., Any]](verb: Verb) -> Verb:
     """Add the --timeout of verbs that only send short requests."""
     return make_timeout_option(5.0, "Time limit for each answer.")(verb)
 

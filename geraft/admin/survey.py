@@ -87,7 +87,7 @@ def other_app_than_kv(client: Client) -> str:
         commands.decode_value(client.read(commands.get("geraft probe"), consistency="stale"))
     except AccessDenied:
         pass  # a rule restricts the client to other keys, and so rejects the commands of other apps too
-    except (ReadFailed, Refused, DecodeError):
+    except ReadFailed, Refused, DecodeError:
         if (name := client.status().app) != "KeyValueApp":
             return name.removeprefix("object ")
     return ""

@@ -104,7 +104,7 @@ class BackupDirectory:
     def size_of(self, name: str) -> int:
         return self._files.size_of(name)
 
-    def read_in_pieces(self, name: str) -> Generator[bytes, None, None]:
+    def read_in_pieces(self, name: str) -> Generator[bytes]:
         return self._files.read_pieces(name)
 
     # Segments

@@ -138,7 +138,7 @@ class Saver:
                 self._read(self._saved_index, bytes_max=1)  # While the cluster is away, the bucket gets no requests.
                 is_cluster_up = True
                 self._save_run(claim)
-            except (FeedTaken, AccessDenied):
+            except FeedTaken, AccessDenied:
                 raise
             except GeraftError as error:
                 if self._warned != str(error):

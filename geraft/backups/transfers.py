@@ -55,7 +55,7 @@ class Transfers:
                 if is_local_file_system(files):
                     return _list_locally(path)
                 found = files.ls(path, detail=True)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 found = []
             if not found and is_ftp(files):
                 confirm_empty(files, path)
@@ -79,7 +79,7 @@ class Transfers:
         with self._explaining_errors("read"):
             return self._connections.run(read_whole)
 
-    def read_pieces(self, name: str) -> Generator[bytes, None, None]:
+    def read_pieces(self, name: str) -> Generator[bytes]:
         """Yield a file of any size. A bucket, an SFTP server and an FTP server get one request for each piece."""
         with self._explaining_errors("read"):
             with self._connections.use() as (files, root):

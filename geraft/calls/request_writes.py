@@ -11,12 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum, auto
-from typing import TypeVar
 
 from geraft.calls.web_requests import WebRequest, is_in_request, present_request
 from geraft.errors import NothingHappened, Rejected
-
-R = TypeVar("R")
 
 CHANGED = "a command"
 """The item of WebRequest.commits that stands for all commands which have ended and may have changed data."""
@@ -55,7 +52,7 @@ class RecordedWrite:
         return self._counts is Counts.ALWAYS or bool(outcome)
 
 
-def record_write(
+def record_write[R](
     write: Callable[[], R],
     counts: Counts = Counts.ALWAYS,
     *,

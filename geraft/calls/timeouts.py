@@ -6,11 +6,9 @@ Each layer that has a limit of its own then puts that limit into the message, an
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from geraft.threads.native import monotonic
-
-E = TypeVar("E", bound=BaseException)
 
 
 class Deadline(float):
@@ -25,7 +23,7 @@ class Deadline(float):
         return deadline
 
 
-def timeout_error(kind: type[E], before: str, after: str = "") -> E:
+def timeout_error[E: BaseException](kind: type[E], before: str, after: str = "") -> E:
     """Return an error whose message has "in time" between the two texts, until name_limit replaces these words."""
     error = kind()
     vars(error)["_around_limit"] = before, after

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -21,10 +21,8 @@ from geraft.errors import GeraftError
 if TYPE_CHECKING:
     from geraft.client import Client
 
-Verb = TypeVar("Verb", bound=Callable[..., Any])
 
-
-def _timeout_option(verb: Verb) -> Verb:
+def _timeout_option[Verb: Callable[..., Any]](verb: Verb) -> Verb:
     return make_timeout_option(
         30.0, "Time limit. A new voter has to catch up first, which takes longer with more data."
     )(verb)

@@ -111,7 +111,7 @@ name = "NAME"
 version = "0.1.0"
 description = "A plugin of geraft"
 readme = "README.md"
-requires-python = ">=3.11"
+requires-python = ">=3.14"
 dependencies = ["geraft"]
 
 [project.optional-dependencies]

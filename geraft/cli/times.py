@@ -45,7 +45,7 @@ class TimestampParam(ParamType[datetime]):
         now = datetime.now(UTC)
         try:
             moment = read_time(str(value), now).astimezone(UTC)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             self.fail(f"{value!r} is not a time such as {EXAMPLES}", parameter, context)
         if moment > now:
             click.echo(

@@ -51,7 +51,7 @@ class Backup(NamedTuple):
     last_index: int
     size_bytes: int
     written_at: datetime
-    pieces: Generator[bytes, None, None]
+    pieces: Generator[bytes]
 
 
 def keep_connection(backup: Backup, holder: object) -> Backup:
@@ -60,7 +60,7 @@ def keep_connection(backup: Backup, holder: object) -> Backup:
     This prevents the garbage collector from closing the connection before the last piece has arrived.
     """
 
-    def pieces(_: object) -> Generator[bytes, None, None]:
+    def pieces(_: object) -> Generator[bytes]:
         yield from backup.pieces
 
     return backup._replace(pieces=pieces(holder))
@@ -151,7 +151,7 @@ def _request_backup(
     snapshot = head.snapshot
     sessions_bytes = snapshot.sessions_size_bytes if first.with_sessions else 0
 
-    def pieces() -> Generator[bytes, None, None]:
+    def pieces() -> Generator[bytes]:
         waiting = b""  # the sessions come before the app's bytes; one piece may contain both
         size_bytes, checksum = 0, 0
         broken = SnapshotFailed(f"{address} sent other bytes than those of its snapshot: try again")

@@ -129,7 +129,7 @@ class LeaderChannel(grpc.Channel):
                 connection = gateway.connection(address)
                 chosen = connection.patient_channel if method.uploads(request) else connection.channel
                 channel = chosen.get(seconds_left())
-            except (NodeStopped, ValueError):
+            except NodeStopped, ValueError:
                 return FailedCall(grpc.StatusCode.CANCELLED, "the client was closed")
             except grpc.RpcError as error:  # the leader's name has no address
                 gateway.view.note_unreachable(address)

@@ -112,7 +112,7 @@ class CheckedRequests:
         return checked.metadata
 
 
-def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float, check: Callable[[], None] = do_nothing) -> T:
+def _repeat_while_unresponsive[T](ask: Callable[[], T], deadline: float, check: Callable[[], None] = do_nothing) -> T:
     """Return ask(). Repeat it until the deadline while the server accepts the connection but does not respond.
 
     A node starts gRPC for its first caller. On a busy machine that takes longer than gRPC waits for a connection. The

@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any, ClassVar, Literal, Self, TypeVar
+from typing import Any, ClassVar, Literal, Self
 
 from geraft.calls.fresh_reads import FreshReads
 from geraft.calls.membership import MembershipMethods
@@ -39,8 +39,6 @@ from geraft.runtime.reports.status import ClusterInfo, NodeStatus
 from geraft.threads.native import monotonic
 from geraft.threads.per_process import ProcessBound, ProcessLocal
 from geraft.threads.waiters import check_timeout
-
-T = TypeVar("T")
 
 ELECTION_SECONDS = DefaultSeconds(10.0)
 """Default time limit of wait_for_leader."""
@@ -423,7 +421,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         self._slot().call(lambda route: route.administer(MembershipRequest(change, deadline)))
 
 
-def _within(limit_seconds: float, call: Callable[..., T], *arguments: Any) -> T:
+def _within[T](limit_seconds: float, call: Callable[..., T], *arguments: Any) -> T:
     """Return call(*arguments). If the call times out, its error names the caller's time limit."""
     try:
         return call(*arguments)

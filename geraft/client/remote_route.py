@@ -428,7 +428,7 @@ class RemoteRoute(Route):
 
         try:
             return ask_by(ask_node, ask)
-        except (Unreachable, UnknownGroup, OutcomeUnknown):
+        except Unreachable, UnknownGroup, OutcomeUnknown:
             gateway.view.note_unreachable(address)
             raise
 
@@ -454,7 +454,7 @@ class RemoteRoute(Route):
         patience = patience_until(deadline)
         try:
             return ask(first, patience)
-        except (Unreachable, UnknownGroup):
+        except Unreachable, UnknownGroup:
             gateway.view.note_unreachable(first)
             was_silent = monotonic() >= patience
         probe = gateway.search.probe(deadline) if was_silent else gateway.search.find_any(deadline)
@@ -480,7 +480,7 @@ class RemoteRoute(Route):
             record = self.gateway.requests.ask(
                 address, "Status", request, pb.StatusRep, deadline, of_any_cluster=of_any_cluster
             )
-        except (Unreachable, UnknownGroup):
+        except Unreachable, UnknownGroup:
             self.gateway.view.note_unreachable(address)
             raise
         return decode_status(record)

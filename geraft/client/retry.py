@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TypeVar
 
 import tenacity
 
@@ -35,10 +34,8 @@ So the client notices the end of an election with a delay of at most this fracti
 NOT_APPLIED_ERRORS = (NothingHappened, AccessDenied, CommandTooLarge, ReentrantCall)
 """Errors which mean that this attempt changed nothing. Earlier attempts may still have taken effect."""
 
-T = TypeVar("T")
 
-
-def retry_until(deadline: float, attempt: Callable[[], T], may_retry: Callable[[BaseException], bool]) -> T:
+def retry_until[T](deadline: float, attempt: Callable[[], T], may_retry: Callable[[BaseException], bool]) -> T:
     """Call attempt() until it succeeds, or raises an error that may_retry rejects; stop near the deadline.
 
     Raises the error of the last attempt. If any attempt ended with OutcomeUnknown, raises OutcomeUnknown instead,

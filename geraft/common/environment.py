@@ -6,11 +6,8 @@ import math
 import os
 import re
 from collections.abc import Callable
-from typing import TypeVar
 
 from geraft.errors import ConfigError
-
-Value = TypeVar("Value")
 
 QUOTES = ('""', "''", "\u201c\u201d")
 SIZE_UNITS = {"b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12}
@@ -52,7 +49,7 @@ def typed_size(name: str, text: str) -> int:
     return math.ceil(Fraction(found[1].replace("_", "")) * unit)
 
 
-def from_environment(name: str, read: Callable[[str], Value], default: Value, what: str) -> Value:
+def from_environment[Value](name: str, read: Callable[[str], Value], default: Value, what: str) -> Value:
     """Parse an environment variable with `read`; return the default if it is unset or empty.
 
     Raises ConfigError, with the variable's name and value, if `read` raises ValueError.

@@ -23,7 +23,7 @@ from importlib.machinery import ExtensionFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
 from stat import S_ISSOCK
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from gevent import monkey
 
@@ -31,8 +31,6 @@ from geraft.common.mod_wsgi import check_main_interpreter
 from geraft.common.platform import copy_file, unshared_file
 from geraft.common.sqlite_mutexes import unlock_sqlite
 from geraft.errors import NodeForked
-
-Made = TypeVar("Made")
 
 LIBRARY = "grpc._cython.cygrpc"
 
@@ -74,7 +72,7 @@ _grpc_objects: weakref.WeakSet[Any] = weakref.WeakSet()
 """Channels, servers and calls made by geraft."""
 
 
-def keep_after_fork(made: Made) -> Made:
+def keep_after_fork[Made](made: Made) -> Made:
     """Register a channel, server or call so that a forked child never frees it, and return it."""
     _grpc_objects.add(made)
     return made

@@ -20,7 +20,7 @@ def find_private(name: str, effect: str) -> Any:
     return None."""
     try:
         return resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         report_missing(name.replace(":", ".").rstrip("."), effect)
         return None
 

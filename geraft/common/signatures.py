@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
@@ -11,10 +11,6 @@ from typing import Any
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Return inspect.signature(function), with forward references in place of undefined names.
 
-    From Python 3.14 on, inspect.signature evaluates annotations, and raises NameError by default.
+    By default, inspect.signature evaluates annotations, and raises NameError.
     """
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import re
 import traceback
-from typing import NoReturn, TypeVar, cast
+from typing import NoReturn, cast
 from urllib.parse import quote, unquote
-
-T = TypeVar("T")
 
 HIDDEN = "***"
 _NEXT_IN_CHAIN = re.compile(r"(?:(?<=::)|(?<=;))(?=[\w+.-]+://)")
@@ -68,7 +66,7 @@ class _SecretUrl(str):
         return repr(without_secrets(self))
 
 
-def with_safe_repr(url: T) -> T:
+def with_safe_repr[T](url: T) -> T:
     """Return an equal value whose repr() shows no secrets, for the settings that debug pages list."""
     return cast(T, _SecretUrl(url)) if isinstance(url, str) and has_secrets(url) else url
 

@@ -8,16 +8,14 @@ that a failed write sets changes() to 0, and SQLite has no way to restore that v
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 
 from geraft.db.errors import Locked
 
-T = TypeVar("T")
 
-
-def start_again(db: apsw.Connection, step: Callable[[], T], changes: int) -> T:
+def start_again[T](db: apsw.Connection, step: Callable[[], T], changes: int) -> T:
     """Call `step` for the second time. Raises Locked if the statement or a trigger would get a wrong changes().
 
     changes: the value of changes() before the first attempt.

@@ -39,5 +39,4 @@ class State(Enum):
     """Each statement raises until the program rolls back. Otherwise the rest of its transaction would commit alone."""
 
 
-# In Python 3.11, State.READY calls a function, in which a signal handler could run.
 READY, WRITING, COMMITTING, COMMITTED, ABANDONED, ABORTED, FAILED = State

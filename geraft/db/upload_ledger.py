@@ -70,7 +70,7 @@ class Ledger:
             try:
                 copy = ListedCopy.decode(line)
                 used_ns = (self._folder / copy.link_name).lstat().st_mtime_ns
-            except (ValueError, FileNotFoundError):  # No line is left, or a power failure has damaged the lines.
+            except ValueError, FileNotFoundError:  # No line is left, or a power failure has damaged the lines.
                 if self._scanned is not None:
                     return None
                 self._rebuild()

@@ -71,7 +71,6 @@ class LeaseBase(Enum):
     """The version may still be lost, because the transaction overlaps with an earlier commit."""
 
 
-# In Python 3.11, LeasePhase.WAITING calls a function, in which a signal handler could run.
 WAITING, GRANTED, ENDED = LeasePhase
 NOWHERE, IN_MEMORY, IN_BOTH, IN_LOG = LeaseLocation
 CONFIRMED, UNCONFIRMED, UNDURABLE = LeaseBase

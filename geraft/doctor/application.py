@@ -67,7 +67,7 @@ def probe(module: str) -> ImportReport:
         return ImportReport(
             module, f"the import took more than {IMPORT_SECONDS:.0f} s: does the module start a server?"
         )
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return ImportReport(module, f"the process ended: {(done.stderr.splitlines() or ['without a message'])[-1]}")
     late_patches, threads = tuple(found["late_patches"]), tuple(found["threads"])
     return ImportReport(module, found["error"], late_patches, threads, found["activates_grpc"])

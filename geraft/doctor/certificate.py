@@ -30,7 +30,7 @@ def check(tls: Tls, now: float) -> Iterator[Finding]:
                 "create a new one with `geraft certs member`, signed by the authority in their ca.crt",
             )
         return
-    except (ssl.SSLError, InvalidIdentity):
+    except ssl.SSLError, InvalidIdentity:
         return  # a token, which only a node can check
     if days < WARNED_SECONDS / DAY:
         yield Finding(

@@ -61,7 +61,7 @@ def _clock_state() -> int:
     """State of the kernel's clock, as returned by adjtimex; 0 where the system has no such call."""
     try:
         state: int = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512))
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return 0
     return state
 

@@ -141,7 +141,7 @@ class AttachedRoute(RemoteRoute):
         home_deadline = now + min((deadline - now) / 2, time_limits.client_home_read_seconds)
         try:
             return self.attempt_at_home(kind, command, session, home_deadline)
-        except (NodeStopped, ReadTimeout, Unreachable):
+        except NodeStopped, ReadTimeout, Unreachable:
             return self.attempt(kind, command, session, deadline)
         except OutcomeUnknown:
             with suppress(GeraftError):  # no error proves that the first attempt had no effect

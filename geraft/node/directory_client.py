@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from geraft.client.binding import Binding
 from geraft.client.client import Client
@@ -21,8 +21,6 @@ from geraft.storage.store_lock import addresses_of_holder, holder_of, is_held
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
 from geraft.transport.protocol.address_file import load_addresses
-
-Answer = TypeVar("Answer")
 
 POLL_SECONDS = 0.1
 NO_ADDRESS = "127.0.0.1:0"
@@ -79,7 +77,7 @@ def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...
     return (address, *addresses) if address else addresses
 
 
-def ask_node_of(
+def ask_node_of[Answer](
     storage: DiskStorage, ask: Callable[[Client, str], Answer], tls: Tls | None, timeout_seconds: float
 ) -> Answer | None:
     """Return the answer of the store's node, or None if no process holds the store. Blocks while a node starts or ends.

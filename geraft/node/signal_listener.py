@@ -128,7 +128,7 @@ class SignalListener:
         try:
             answer = self._ask(last, WAIT_SECONDS)
             self._send(answer.signals)
-        except (NodeStopped, NothingHappened):
+        except NodeStopped, NothingHappened:
             return last, RETRY_SECONDS  # another process takes the node over
         except Exception as error:  # any error, as ending here would lose all later signals
             if str(error) != self._last_error:

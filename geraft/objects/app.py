@@ -261,7 +261,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         try:
             changes = pending.decoded(self._changes_of)
             queries = self._methods.calls_in(request, "query")
-        except (Malformed, ClassMismatch):
+        except Malformed, ClassMismatch:
             return None
         if changes is None or len(queries) != 1:
             return None

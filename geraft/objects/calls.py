@@ -154,7 +154,7 @@ def describe_call(command: bytes) -> str | None:
         _, owner, name, version, _ = unseal(sealed)
     except ClassMismatch as error:
         return f"a call with what this process can't show: {error}"
-    except (Malformed, ValueError):
+    except Malformed, ValueError:
         return None
     shown = f"{owner}.{name}({', '.join(map(repr, parts))})"
     return shown if version == 1 else f"{shown}, version {version}"
@@ -167,7 +167,7 @@ def method_names(command: bytes) -> str:
         if sealed == BATCH:
             return " or ".join(sorted(set(map(method_names, parts))))
         _, owner, name, *_ = unseal(sealed)
-    except (ClassMismatch, Malformed, ValueError):
+    except ClassMismatch, Malformed, ValueError:
         return "the command"
     return f"{owner}.{name}"
 

@@ -205,7 +205,7 @@ def split_rows(snapshot: bytes) -> tuple[bytes, Rows]:
     unpacker = msgpack.Unpacker(BytesIO(snapshot), max_buffer_size=0)
     try:
         unpacker.skip()
-    except (msgpack.UnpackException, ValueError):  # load() reports a foreign snapshot
+    except msgpack.UnpackException, ValueError:  # load() reports a foreign snapshot
         return snapshot, {}
     at = unpacker.tell()
     if not snapshot.startswith(RECORD_HEAD, at):

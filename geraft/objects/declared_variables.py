@@ -281,7 +281,7 @@ class DeclaredVariables(CarriedVariables, AbstractContextManager[None]):
             contents = ExactValues(values, copied_ids)
             is_shared = holds_any(vars(state), copied_ids)
             return VariablesCopy(values, contents, find_links(vars(state), values) if is_shared else None)
-        except (TypeError, PickleError):
+        except TypeError, PickleError:
             self.encode_values()  # its error names the variable
             raise
 

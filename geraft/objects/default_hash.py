@@ -41,7 +41,7 @@ def hash_attributes(state: Any, make: Callable[[], Any], checksums: dict[str, in
             checksum = checksum_of(name, value, digest.update)
             if checksums is not None:
                 checksums[name] = checksum
-    except (Unserializable, ValueError, TypeError, OverflowError, RecursionError):
+    except Unserializable, ValueError, TypeError, OverflowError, RecursionError:
         return None
     return version + digest.digest()
 

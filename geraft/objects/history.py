@@ -46,7 +46,7 @@ def method_calls(command: bytes, result: bytes | GeraftError | None = None) -> l
             _, owner, name, *_ = unseal(parts[0])
             return [MethodCall(owner, name, tuple(parts[1:]), *_outcome(result))]
         results = unpack(result[1:]) if isinstance(result, bytes) and result[:1] == bytes([BATCH_RESULT]) else None
-    except (ClassMismatch, Malformed, ValueError):
+    except ClassMismatch, Malformed, ValueError:
         return []
     found: list[MethodCall] = []
     for position, part in enumerate(parts[1:]):

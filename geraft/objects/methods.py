@@ -6,7 +6,7 @@ import inspect
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from geraft.common.signatures import signature_of
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, PartlyApplied, Refused
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
-F = TypeVar("F", bound=Callable[..., Any])
 
 LINK = "_geraft_link"
 """Name of the attribute that holds the ClusterLink. Proxies of replicated objects have it; objects with the actual
@@ -28,11 +26,11 @@ Arguments = tuple[Any, ...] | Mapping[str, Any]
 """The arguments of one call: in order, or by name."""
 
 
-class CommandCall(Generic[P, R_co]):
+class CommandCall[**P, R]:
     """A command of an object, such as `bank.deposit`: calling it changes the object on every node."""
 
     @abstractmethod
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Block until the command is applied, and return the result of the method.
 
         Raises the errors of RaftNode.apply and Client.apply: Refused if the method raised it; CommandFailed if it
@@ -47,7 +45,7 @@ class CommandCall(Generic[P, R_co]):
         """
 
     @abstractmethod
-    def many(self, calls: Iterable[Arguments]) -> list[R_co]:
+    def many(self, calls: Iterable[Arguments]) -> list[R]:
         """Call the command several times in one log entry. Each call is a tuple of arguments or a dict of keyword
         arguments.
 
@@ -59,7 +57,7 @@ class CommandCall(Generic[P, R_co]):
         """
 
     @abstractmethod
-    def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R_co]:
+    def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:
         """Send the command in the background. Returns a future at once, whose get() blocks until the result is
         there.
 
@@ -72,15 +70,15 @@ class CommandCall(Generic[P, R_co]):
         """
 
 
-class QueryCall(Generic[P, R_co]):
+class QueryCall[**P, R]:
     """A query of an object, such as `bank.balance`: calling it changes nothing."""
 
     @abstractmethod
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Block until the method has run, and return its result. Raises the errors of RaftNode.read and Client.read."""
 
 
-class Method(Generic[P, R]):
+class Method[**P, R]:
     """A method that the cluster runs.
 
     name: the name that identifies the method in log entries, together with `version`.
@@ -228,7 +226,7 @@ class Query(Method[P, R]):
 
 
 @overload
-def command(method: Callable[Concatenate[Any, P], R], /) -> Command[P, R]: ...
+def command[**P, R](method: Callable[Concatenate[Any, P], R], /) -> Command[P, R]: ...
 @overload
 def command(*, version: int = 1, name: str = "") -> Callable[[Callable[Concatenate[Any, P], R]], Command[P, R]]: ...
 def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
@@ -255,7 +253,7 @@ def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
 
 
 @overload
-def query(method: Callable[Concatenate[Any, P], R], /) -> Query[P, R]: ...
+def query[**P, R](method: Callable[Concatenate[Any, P], R], /) -> Query[P, R]: ...
 @overload
 def query() -> Callable[[Callable[Concatenate[Any, P], R]], Query[P, R]]: ...
 def query(method: Any = None, /) -> Any:
@@ -272,7 +270,7 @@ def query(method: Any = None, /) -> Any:
 ON_CALLER = "_geraft_on_caller"
 
 
-def on_caller(function: F) -> F:
+def on_caller[F: Callable[..., Any]](function: F) -> F:
     """Mark a method to run in the caller's process, so that it also works on a proxy of the object.
 
     Such a method has no access to the state, and can only call commands and queries.

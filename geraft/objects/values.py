@@ -215,7 +215,7 @@ def find_member(sealed: bytes) -> Enum:
             raise ClassMismatch(f"the enum {name!r} is not registered here: load the module that registers it")
         try:
             member = registered.kind(key) if issubclass(registered.kind, Flag) else registered.kind[key]
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise ClassMismatch(f"{name}.{key} is not known here: restart this process with the newer class") from None
         used_names.add(name)
         decoded_members[sealed] = member

@@ -58,7 +58,7 @@ def encode_difference(number: int, old: bytes, new: bytes) -> bytes:
     """Encode the blocks in which the page differs from the committed one; b"" if there are none."""
     # A page that SQLite reuses from its free list differs in each block. Two bytes rule that out for most others.
     may_be_reused = old[-1] != new[-1] and old[GROUP_BYTES] != new[GROUP_BYTES]
-    if may_be_reused and all(map(ne, BLOCK_ENDS.unpack(old), BLOCK_ENDS.unpack(new))):
+    if may_be_reused and all(map(ne, BLOCK_ENDS.unpack(old), BLOCK_ENDS.unpack(new), strict=False)):
         return encode_whole(number, new)
     mask, blocks = 0, []
     for group in range(0, PAGE_BYTES, GROUP_BYTES):

@@ -229,6 +229,6 @@ def seeded(items: Any, key: object) -> Any:
     return items
 
 
-def first_keys(items: dict[K, Any], count: int) -> list[K]:
+def first_keys[K](items: dict[K, Any], count: int) -> list[K]:
     """Return the first `count` keys of a dict or LayeredDict, in insertion order."""
     return items.first(count) if isinstance(items, LayeredDict) else list(islice(items, count))

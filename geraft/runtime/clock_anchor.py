@@ -70,7 +70,7 @@ class ClockAnchorFile:
             if int(checksum) != crc32(content) or state.identity is None or not state.configurations:
                 return
             anchor = ClockAnchor(*json.loads(content))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return
         if anchor[:3] == (state.identity.store_id, state.last_entry.term, state.configurations[-1][0]):
             self._found = anchor

@@ -298,7 +298,7 @@ def _described(certificate: x509.Certificate) -> CertificateSummary:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         identity = identity_from_uris(names.get_values_for_type(x509.UniformResourceIdentifier))
-    except (x509.ExtensionNotFound, InvalidIdentity):
+    except x509.ExtensionNotFound, InvalidIdentity:
         authority = CertificateAuthority(certificate, None)
         return CertificateSummary(None, authority.cluster, ends_at)
     return CertificateSummary(identity, identity.cluster, ends_at)

@@ -130,7 +130,7 @@ class TlsCredentials:
             return expiry_of(_memory_handshake(shows, looks)[1])
         except ssl.SSLCertVerificationError as error:
             return 0.0 if error.verify_code == EXPIRED else math.inf
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             return math.inf  # the other end reports the error
 
     @cached_property

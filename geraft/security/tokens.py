@@ -51,7 +51,7 @@ def read_tokens(text: str) -> tuple[ClientToken, ...]:
             if len(bytes.fromhex(digest)) != sha256().digest_size:
                 raise ValueError
             found.append(ClientToken(digest.lower(), CLIENT_ROLES[role], float(ends_at), name))
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             raise ValueError(f"line {number} of the tokens is not of the form SHA256 ROLE END NAME") from None
     return tuple(found)
 

@@ -343,7 +343,7 @@ class SchemaRules:
                 # SQLite does not prepare an EXPLAIN again after a change of the schema, so the text changes with it.
                 versioned = f"/* {self._schema_reads} */ {sql}"
                 program = read_program(self._connection, versioned, next(iter(parameters), ()) if many else parameters)
-            except (sqlite3.Error, OverflowError, TypeError, ValueError):
+            except sqlite3.Error, OverflowError, TypeError, ValueError:
                 return Program(uses_virtual_table=True)  # the statement is going to fail, or to do nothing
         _remember(self._programs, sql, program)
         return program

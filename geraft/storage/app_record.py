@@ -36,7 +36,7 @@ def read_app_record(store_path: str) -> AppRecord | None:
     try:
         with open(path, "rb") as file:
             found = json.load(file)
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return None
     except OSError as error:
         raise StorageFailed(f"{path} can't be read: {error.strerror}", path=path) from error

@@ -23,7 +23,7 @@ def read_identity(store_path: str) -> Identity | None:
             identity = Identity(**json.loads(os.read(descriptor, BYTES_MAX)))
         finally:
             os.close(descriptor)
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
     return identity if os.path.exists(store_path) else None
 

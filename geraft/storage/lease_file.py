@@ -158,7 +158,7 @@ class MemoryRequest:
         flags = getattr(_socket, "MSG_CMSG_CLOEXEC", 0)
         try:
             _, attached, _, _ = self._socket.recvmsg(1, _socket.CMSG_LEN(2 * DESCRIPTOR.size), flags)
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return None
         if not attached:
             return None

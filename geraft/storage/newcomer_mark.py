@@ -30,7 +30,7 @@ class NewcomerMark:
         try:
             with open(self._path, "rb") as file:
                 return file.read() == self._content
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         except OSError as error:
             raise StorageFailed(f"{self._path} can't be read: {error.strerror}") from error

@@ -22,7 +22,7 @@ def read_spared(store_path: str) -> set[int]:
     try:
         with open(path, "rb") as file:
             return set(map(int, file.read().split()))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return set()
     except (OSError, ValueError) as error:
         raise StorageFailed(f"{path} can't be read: {error}", path=path) from error

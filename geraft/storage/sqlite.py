@@ -884,7 +884,7 @@ class SqliteStorage(DiskStorage):
                 return
             try:
                 self._inspect(reader)
-            except (StorageCorrupt, sqlite3.DatabaseError, UnicodeError):
+            except StorageCorrupt, sqlite3.DatabaseError, UnicodeError:
                 if match:
                     match.check_by_trial()  # names the WAL if the file is whole without it
                 raise

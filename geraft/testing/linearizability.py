@@ -528,7 +528,7 @@ class Recorder:
         try:
             yield call
             returned = time.monotonic_ns()
-        except (NothingHappened, Rejected):
+        except NothingHappened, Rejected:
             happened = False
             raise
         finally:

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import FrameType
-from typing import Any, NoReturn, ParamSpec, TypeVar
+from typing import Any, NoReturn
 
 import gevent
 from greenlet import GreenletExit, getcurrent, greenlet
@@ -32,9 +32,6 @@ from geraft.common.forks import never_free
 from geraft.common.private_names import find_private
 from geraft.threads.native import fork_generation, native_ident
 from geraft.threads.signal_handlers import forwards_exit
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 WAITING_MODULES = frozenset(
     {
@@ -55,7 +52,7 @@ _bound: dict[greenlet, int] = {}
 """The greenlets that a forked child parks, each with the ident of its native thread."""
 
 
-def call_in_this_process(run: Callable[..., T], *args: Any) -> T:
+def call_in_this_process[T](run: Callable[..., T], *args: Any) -> T:
     """Call the function. If another greenlet forks meanwhile, the call never continues in the child.
 
     This does not apply to a main greenlet, without which the child could not exit.
@@ -72,7 +69,7 @@ def call_in_this_process(run: Callable[..., T], *args: Any) -> T:
         _bound.pop(current, None)
 
 
-def bound_to_process(run: Callable[P, T]) -> Callable[P, T]:
+def bound_to_process[**P, T](run: Callable[P, T]) -> Callable[P, T]:
     """Wrap the main function of a new greenlet, so that it neither begins nor continues in a forked child.
 
     Each greenlet that geraft starts outside its own hubs needs such a function.

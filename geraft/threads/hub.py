@@ -17,8 +17,6 @@ from geraft.common.logs import Logger
 from geraft.errors import GeraftError, GrpcHubTaken, NodeForked, NodeStopped
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import (
-    NO_THREADS_AT_EXIT,
-    RESERVE_THREADS,
     fork_generation,
     native_ident,
     native_lock,
@@ -150,8 +148,6 @@ class HubThread:
         self.hub.threadpool.maxsize = 64
         grpc_gevent.init_gevent()
         self.owns_grpc = True
-        if NO_THREADS_AT_EXIT:
-            self.hub.threadpool.size = RESERVE_THREADS  # each gRPC call blocks one of them
 
     @property
     def inside(self) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from _queue import SimpleQueue  # gevent replaces queue.SimpleQueue
 from collections.abc import Callable
 from typing import Any
 
@@ -109,7 +108,6 @@ def _count_fork() -> None:
     _fork_lock = native_rlock()  # the thread that held it does not exist here
     _own_threads.clear()
     _ending.clear()
-    _reserve.forget()
 
 
 os.register_at_fork(before=_let_threads_end, after_in_child=_count_fork)
@@ -154,9 +152,6 @@ def own_threads() -> dict[int, int]:
     return {id: ident for ident, (id, _) in list(_own_threads.items())}
 
 
-NO_THREADS_AT_EXIT = sys.version_info[:2] == (3, 12)
-"""Whether this Python refuses to start threads in atexit handlers. Early 3.12 releases refuse even before the first
-handler runs."""
 _refuses_threads = False
 
 
@@ -179,64 +174,10 @@ def interpreter_is_ending() -> bool:
     return _refuses_threads
 
 
-RESERVE_THREADS = 4
-"""Number of threads that are started in advance, for work during interpreter shutdown, when no thread can be
-started. Each is reused when its work is done."""
-
-
-class _Reserve:
-    """Native threads that are started in advance, for work that begins when the interpreter can no longer start
-    threads."""
-
-    def __init__(self) -> None:
-        self.forget()
-
-    def forget(self) -> None:
-        """In a forked child: drop the parent's threads, which do not run here."""
-        self._lock = native_lock()
-        self._work: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._free = 0
-        self._made = False
-
-    def make(self) -> None:
-        """Start the threads, once per process. Never blocks."""
-        with self._lock:
-            if self._made:
-                return
-            self._made = True
-        for _ in range(RESERVE_THREADS):
-            try:
-                _start_new_thread(self._wait, ())
-            except RuntimeError:
-                return
-            with self._lock:
-                self._free += 1
-
-    def run(self, run: Callable[[], None]) -> bool:
-        """Run the function on a free thread; return False if no thread is free. Never blocks."""
-        with self._lock:
-            if not self._free:
-                return False
-            self._free -= 1
-        self._work.put(run)
-        return True
-
-    def _wait(self) -> None:
-        while True:
-            self._work.get()()
-            _ending.discard(native_thread_id())  # the thread lives on
-            with self._lock:
-                self._free += 1
-
-
-_reserve = _Reserve()
-
-
 def start_native_thread(run: Callable[[], None], *, name: str) -> None:
     """Start a native thread, also in a monkey-patched process. It does not keep the interpreter from exiting.
 
-    Exceptions of `run` are logged. Raises NodeStopped if no thread can be started. While the interpreter shuts down, up
-    to RESERVE_THREADS functions run on threads in reserve.
+    Exceptions of `run` are logged. Raises NodeStopped if no thread can be started.
     """
 
     def guarded() -> None:
@@ -256,10 +197,7 @@ def start_native_thread(run: Callable[[], None], *, name: str) -> None:
             _ending.add(id)
             _own_threads.pop(ident, None)
 
-    if NO_THREADS_AT_EXIT:
-        _reserve.make()
     try:
         _start_new_thread(guarded, ())
     except RuntimeError as error:
-        if not (interpreter_is_ending() and _reserve.run(guarded)):
-            raise NodeStopped(f"{name} can't start: {error}") from None
+        raise NodeStopped(f"{name} can't start: {error}") from None

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, Self, SupportsIndex, TypeVar
+from typing import Any, Self, SupportsIndex
 
 from geraft.threads.native import fork_generation
 from geraft.threads.single_flight import SingleFlight
-
-T = TypeVar("T")
 
 
 class ProcessBound:
@@ -28,7 +26,7 @@ class ProcessBound:
         )
 
 
-class ProcessLocal(Generic[T]):
+class ProcessLocal[T]:
     """Holds one object per process, for all its threads and greenlets. A forked child starts without one."""
 
     def __init__(self) -> None:
@@ -68,7 +66,7 @@ class ProcessLocal(Generic[T]):
         self._made = generation, outcome[0]
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """Creates an object at its first use in a process. All threads share the object, and a forked child creates its
     own.
 

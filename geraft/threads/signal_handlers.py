@@ -28,15 +28,13 @@ import signal
 from collections.abc import Callable, Iterator
 from traceback import walk_tb
 from types import CodeType, FrameType
-from typing import Any, ParamSpec
+from typing import Any
 
 import gevent
 from gevent import monkey
 
 from geraft.common.private_names import find_private
 from geraft.threads.native import existing_hub, on_main_thread
-
-P = ParamSpec("P")
 
 CHAIN_MAX = 10
 """Maximum number of chained exceptions (`__cause__`, `__context__`) that are searched."""
@@ -85,7 +83,7 @@ def forward_exit(error: BaseException) -> bool:
     return True
 
 
-def forwards_exit(run: Callable[P, None]) -> Callable[P, None]:
+def forwards_exit[**P](run: Callable[P, None]) -> Callable[P, None]:
     """Decorate the target of a `threading.Thread`, so that an exit which ends the thread also ends the program.
 
     In a monkey-patched process a thread is a greenlet of the main thread, and `threading` would discard the exit.

@@ -80,7 +80,7 @@ class AppliedEntryListener:
                     Waiter().wait(RETRY_SECONDS)
                     continue
                 applied = leader.wait_until_applied(applied + 1, QUESTION_SECONDS)
-            except (NodeStopped, NodeForked):
+            except NodeStopped, NodeForked:
                 self._runs = False
                 return
             except ReadTimeout:

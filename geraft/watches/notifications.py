@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from geraft.errors import NodeForked, NodeStopped, NothingHappened
 from geraft.watches.topics import KeyStart, current_batch, name_in, split_prefix
@@ -21,7 +21,6 @@ from geraft.watches.topics import KeyStart, current_batch, name_in, split_prefix
 if TYPE_CHECKING:
     from geraft.threads.waiters import Waiter
 
-T = TypeVar("T")
 
 PAUSE_SECONDS = 0.005
 PAUSE_SECONDS_MAX = 0.25
@@ -137,7 +136,7 @@ def _prefixes_by_topic(topics: Iterable[Hashable]) -> dict[Hashable, list[KeySta
     return prefixes
 
 
-def wait_for(
+def wait_for[T](
     look: Callable[[], T | None], what: Hashable, deadline: float | None, store: Any = None, *, answered: bool = True
 ) -> T | None:
     """Call look() until it returns something other than None, and return that result. Return None after the
@@ -173,7 +172,7 @@ def wait_for(
             try:
                 found = look()
                 answered = True
-            except (NodeStopped, NodeForked):
+            except NodeStopped, NodeForked:
                 raise
             except NothingHappened as error:
                 if not answered and deadline is not None and monotonic() >= deadline:

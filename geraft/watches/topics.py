@@ -80,7 +80,7 @@ def decode_topics(encoded: bytes) -> tuple[tuple[Hashable, KeyStart | None], ...
             _is_plain(topic) and (prefix is None or (type(prefix) in (str, bytes) and len(prefix) <= KEY_LENGTH_MAX))
             for topic, prefix in pairs
         )
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         is_valid = False
     if not is_valid:
         raise ValueError(f"the request is not a list of up to {REQUEST_TOPICS_MAX} topics")

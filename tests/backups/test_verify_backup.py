@@ -426,7 +426,6 @@ def app_with_own_snapshots() -> RaftApp:
 
 def unpack(release: Path, directory: Path) -> None:
     with tarfile.open(release) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
         archive.extractall(directory, [one for one in archive if "backup" in one.name])
 
 

@@ -33,7 +33,7 @@ def interrupt_everywhere(call: Callable[[], object], then: Callable[[], object],
         with interrupted_at(point) as reached:
             try:
                 call()
-            except (Interrupted, GeraftError):
+            except Interrupted, GeraftError:
                 assert reached, "it fails by itself"
         if not reached:
             return point

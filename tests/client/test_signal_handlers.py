@@ -47,7 +47,7 @@ def write_everywhere(
         try:
             write()
             outcomes["written"] += 1
-        except (ReentrantCall, geraft.db.Locked):
+        except ReentrantCall, geraft.db.Locked:
             outcomes["refused"] += 1
 
     for point in count(0, every):

@@ -25,7 +25,6 @@ def export(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Path]:
             pytest.skip(f"needs the history of the repository: {archive.stderr.decode().strip()}")
         directory = tmp_path_factory.mktemp(commit)
         with tarfile.open(fileobj=BytesIO(archive.stdout)) as opened:
-            opened.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
             opened.extractall(directory)
         return directory
 

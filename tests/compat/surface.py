@@ -154,7 +154,7 @@ def facts_of_names(names: set[str]) -> Iterator[str]:
         module, _, attribute = name.partition(":")
         try:
             value = getattr(importlib.import_module(module), attribute)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue
         yield f"{name}: is there"
         if inspect.isclass(value) or inspect.isroutine(value):
@@ -196,7 +196,7 @@ def _facts_of_class(name: str, kind: type) -> Iterator[str]:
 def _facts_of_call(name: str, function: Any) -> Iterator[str]:
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     named = [one for one in parameters if one.name not in ("self", "cls")]
     for place, one in enumerate(named, 1):
@@ -399,7 +399,7 @@ def _get(url: str) -> tuple[int, str]:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, ""
-    except (OSError, HTTPException):  # a release without HTTP on that path
+    except OSError, HTTPException:  # a release without HTTP on that path
         return 0, ""
 
 

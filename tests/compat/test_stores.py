@@ -70,7 +70,6 @@ def parts() -> list[tuple[str, str]]:
 def unpack(release: str, directory: Path) -> dict[str, Any]:
     """Unpack the stores of a release, and return what each part must hold."""
     with tarfile.open(STORES / f"{release}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
         archive.extractall(directory)
     return json.loads((directory / "held.json").read_text())
 

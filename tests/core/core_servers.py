@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from geraft.core.effects import Effect, Persist, Role, Send
 from geraft.core.election import start_pre_vote
@@ -21,8 +21,6 @@ from geraft.core.messages import AppendEntriesReply, RequestVoteReply
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
-
-E = TypeVar("E")
 
 
 def members(ids: str) -> tuple[Member, ...]:
@@ -104,19 +102,19 @@ def write(raft: Raft, effects: Sequence[Effect]) -> list[Effect]:
     return after
 
 
-def from_peer(kind: type[E], sender: str = "2", **fields: Any) -> E:
+def from_peer[E](kind: type[E], sender: str = "2", **fields: Any) -> E:
     return kind(sender=sender, sender_store=f"s{sender}", **fields)  # type: ignore[call-arg]
 
 
-def ours(kind: type[E], **fields: Any) -> E:
+def ours[E](kind: type[E], **fields: Any) -> E:
     return from_peer(kind, "1", **fields)
 
 
-def only(effects: Sequence[Effect], kind: type[E]) -> list[E]:
+def only[E](effects: Sequence[Effect], kind: type[E]) -> list[E]:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def sent(effects: Sequence[Effect], kind: type[E], to: str = "") -> list[E]:
+def sent[E](effects: Sequence[Effect], kind: type[E], to: str = "") -> list[E]:
     """Return the messages of that kind that are sent at once."""
     return [
         effect.message

@@ -201,8 +201,7 @@ def test_autocommit_modes() -> None:
     with closing(SqliteConnection(":memory:")) as db:
         db.executescript(SCHEMA)
         assert list(program(db)) == expected
-    if sys.version_info >= (3, 12):
-        compare(program)
+    compare(program)
 
 
 @pytest.mark.parametrize("detect_types", [0, 1, 2, 3])

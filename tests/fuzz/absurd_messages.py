@@ -251,7 +251,7 @@ class Patient:
         try:
             parser, parse = PARSERS[type(message)]
             self.tell(parse(parser.FromString(wire.encode(message, "c", "1"))))
-        except (wire.BadMessage, ValueError):
+        except wire.BadMessage, ValueError:
             pass  # the server rejects it before that
 
     # Messages

@@ -468,7 +468,8 @@ QUERY = Statement("select 1 as one", [])
 
 def shelf_calls() -> Calls:
     return record_calls(
-        Shelf, lambda shelf: [*map(shelf.put, "abcdefg", THINGS), shelf.put.many([("a", 1)]), shelf.get("a")]
+        Shelf,
+        lambda shelf: [*map(shelf.put, "abcdefg", THINGS, strict=False), shelf.put.many([("a", 1)]), shelf.get("a")],
     )
 
 

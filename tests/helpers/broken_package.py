@@ -203,7 +203,7 @@ def failures(tests: list[str]) -> list[str]:
         try:
             for arguments in calls:
                 function(**arguments)
-        except (Exception, pytest.fail.Exception):
+        except Exception, pytest.fail.Exception:
             failed.add(name)
     return sorted(failed)
 

@@ -60,7 +60,7 @@ class Writers:
             key, value = f"{self.prefix}/{caller}/{count}", b"%d" % count
             try:
                 self._client.apply(put(key, value))
-            except (NothingHappened, OutcomeUnknown):
+            except NothingHappened, OutcomeUnknown:
                 continue  # there may be no leader; only acknowledged writes are checked
             except BaseException as error:
                 self.unexpected.append(error)

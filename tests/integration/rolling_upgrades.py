@@ -47,7 +47,6 @@ def export(commit: str, directory: Path) -> Path:
     command = ["git", "archive", "--output", str(archive), COMMITS.get(commit, commit), "geraft"]
     subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
     with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
         packed.extractall(directory / "source")
     return directory / "source"
 

@@ -108,7 +108,7 @@ class Site:
         """Return the answer; None unless its status is 200."""
         try:
             status, body = ask(self.web_address(id), "GET", path)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         return json.loads(body) if status == 200 else None
 

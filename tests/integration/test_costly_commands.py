@@ -161,7 +161,7 @@ def succeeded(answer: Answer) -> bool:
     assert isinstance(answer, bytes), answer
     try:
         read_results(answer)
-    except (Refused, sqlite3.Error):
+    except Refused, sqlite3.Error:
         return False
     return True
 

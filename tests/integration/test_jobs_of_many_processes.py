@@ -71,7 +71,7 @@ def test_each_slot_of_a_job_runs_once_or_is_reported_as_missed(
             info = client.cluster_info()
             try:
                 owner = client.status(members[info.leader_id]).process_id
-            except (GeraftError, KeyError):
+            except GeraftError, KeyError:
                 continue  # it has just died
             for worker in [worker for worker in workers if worker.pid == owner and worker.poll() is None]:
                 worker.kill()

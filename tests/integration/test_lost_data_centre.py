@@ -128,7 +128,7 @@ class Site:
     def run(self, id: str, sql: str) -> str | None:
         try:
             status, body = ask(self.webs[id], "POST", "/", sql.encode())
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         return body.decode() if status == 200 else None
 

@@ -252,7 +252,7 @@ def test_stopping_the_leader_transfers_leadership_without_failed_calls(monkeypat
         def linger(seconds: float) -> None:
             """Keep the stopping node answering until each write that was forwarded to it has ended."""
             before = list(counts)
-            while not (errors or ending.is_set() or all(map(operator.gt, counts, before))):
+            while not (errors or ending.is_set() or all(map(operator.gt, counts, before, strict=False))):
                 sleep(0.01)
 
         with Heard(signals.node_stopping, leader) as stopping, ThreadPoolExecutor(len(counts)) as callers:

@@ -124,7 +124,7 @@ class Visitor:
                 status, body = response.status, response.read()
                 if cookie := response.headers.get("Set-Cookie"):
                     self.cookie = cookie.partition(";")[0]
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 status = 0
             finally:
                 connection.close()

@@ -68,7 +68,7 @@ def write_until_there_is_no_leader(ask: Callable[[int], object]) -> int:
         except NoLeader as error:
             assert "no leader" in str(error)
             return attempt
-        except (Unreachable, ReadTimeout, OutcomeUnknown):
+        except Unreachable, ReadTimeout, OutcomeUnknown:
             continue
         pytest.fail(f"answered without a leader: {answer!r}")
     pytest.fail("no call ended with NoLeader")

@@ -133,7 +133,7 @@ def _listing(directory: Path) -> list[tuple[Path, int, int]]:
 def _unless_deleted(copy: Callable[[], Path | None]) -> Path | None:
     try:
         return copy()
-    except (FileNotFoundError, shutil.Error):
+    except FileNotFoundError, shutil.Error:
         return None
 
 

@@ -1,4 +1,4 @@
-"""From Python 3.14 on, annotations may name what is not defined, without quotes."""
+"""Annotations may name what is not defined, without quotes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
 
-PYTHON = sys.executable if sys.version_info >= (3, 14) else os.environ.get("NEWER_PYTHON", "")
 ROOT = Path(__file__).resolve().parents[2]
 
 PROGRAM = """
@@ -42,11 +41,10 @@ with geraft.open("n1", Shop, id="n1", members={"n1": sys.argv[1]}) as shop:
 
 
 @pytest.mark.interpreter
-@pytest.mark.skipif(not PYTHON, reason="needs Python 3.14 or later, as this interpreter or in NEWER_PYTHON")
 def test_annotations_may_name_what_is_not_defined(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     done = subprocess.run(
-        [PYTHON, "shop.py", free_addresses(1)[0]],
+        [sys.executable, "shop.py", free_addresses(1)[0]],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'plugins' / 'geraft-jobs'}"},
         capture_output=True,

@@ -140,7 +140,7 @@ def check_geraft(words: list[str], *, has_site: bool = False) -> None:
             command.make_context("geraft", words, parent=context, default_map=defaults)  # type: ignore[union-attr]
         except click.MissingParameter:
             raise
-        except (click.BadParameter, click.exceptions.Exit):  # --version exits while it is parsed
+        except click.BadParameter, click.exceptions.Exit:  # --version exits while it is parsed
             pass
 
 

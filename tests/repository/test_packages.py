@@ -53,7 +53,6 @@ def source(tree: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     run(["-c", BUILD, "sdist", directory], tree)
     (archive,) = directory.iterdir()
     with tarfile.open(archive) as opened:
-        opened.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
         opened.extractall(directory)
     return directory / archive.name.removesuffix(".tar.gz")
 

@@ -1,4 +1,4 @@
-"""Calls, threads and close() while the interpreter exits, when Python 3.12 starts no thread any more."""
+"""Calls, threads and close() while the interpreter exits."""
 
 from __future__ import annotations
 
@@ -67,16 +67,16 @@ def test_write_at_interpreter_exit_ends_silently_or_with_a_geraft_error(patch: s
 
 THREADS = """
 import atexit, _thread
-from geraft.threads.native import RESERVE_THREADS, start_native_thread
+from geraft.threads.native import start_native_thread
 
 def last():
     ran = []
-    for number in range(3 * RESERVE_THREADS):  # each one after the other
+    for number in range(12):  # each one after the other
         done = _thread.allocate_lock()
         done.acquire()
         start_native_thread(lambda: (ran.append(number), done.release()), name="last")
         assert done.acquire(True, 20)
-    print(len(ran) / RESERVE_THREADS)
+    print(len(ran))
 
 start_native_thread(int, name="first")
 atexit.register(last)
@@ -92,7 +92,7 @@ def test_native_threads_start_in_an_atexit_handler() -> None:
         timeout=60,
         check=False,
     )
-    assert (done.returncode, done.stdout, done.stderr) == (0, "3.0\n", "")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "12\n", "")
 
 
 LAST_QUESTION = """

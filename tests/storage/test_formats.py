@@ -36,7 +36,6 @@ def unpacked(name: str, directory: Path) -> Any:
     if name.startswith("rocksdb"):
         pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
     with tarfile.open(FORMATS / f"{name}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
         archive.extractall(directory)
     return KINDS[name.partition("-")[0]](str(directory / "log"))
 

@@ -87,7 +87,7 @@ def test_flipped_byte_is_rejected_or_has_no_effect(
             found = content_of(tmp_path / "copy")
         except StorageCorrupt:
             refused += 1
-        except (StorageForeign, StorageFormatTooNew):
+        except StorageForeign, StorageFormatTooNew:
             assert offset < 100, "the header tells whose the file is, and of which format"
             refused += 1
         else:

@@ -84,7 +84,7 @@ class Shop(Structures):
             arguments = random.choice(values), random.choice(values), random.choice([0, 1, -1, "a", "b", "new"])
             try:
                 found = random.choice(USES)(self, *arguments)
-            except (AttributeError, LookupError, TypeError, RecursionError):
+            except AttributeError, LookupError, TypeError, RecursionError:
                 continue
             if isinstance(found, list | dict):
                 values += [found] * 3

@@ -82,7 +82,7 @@ class Judged(SimpleRaftApp):
 
 def agree(answer: Any, expected: Any) -> bool:
     if isinstance(expected, list) and len(expected) == len(answer):
-        return all(map(agree, answer, expected))
+        return all(map(agree, answer, expected, strict=False))
     return len(answer) == 2 if expected == TOKEN else bool(answer == expected)
 
 

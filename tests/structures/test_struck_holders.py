@@ -200,7 +200,7 @@ def strike(apart: Apart, use: Callable[[Structures], None], every: int) -> list[
         with interrupted_at(point) as reached:
             try:
                 use(store)
-            except (Interrupted, GeraftError):
+            except Interrupted, GeraftError:
                 assert reached
         if not reached:
             assert point > 50

@@ -198,7 +198,7 @@ def test_more_clients_than_slots_take_turns_without_losing_writes(node: Peer, op
                     assert waiting.result(20.0, lambda: AssertionError("no answer")) == b"echo " + message
                     written.append(message)
                     break
-                except (NodeFull, ProposalDropped):
+                except NodeFull, ProposalDropped:
                     pass  # it was certainly not executed
         stream.close()
 

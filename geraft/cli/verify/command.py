@@ -120,7 +120,7 @@ def verify_backup(
         try:
             report.restored = _rehearse_newest(place, scratch, partial(rehearse, source, key_file, factory))
             report.faults += _faults_of(report.restored)
-        except (click.ClickException, ConfigError, OSError, MemoryError):
+        except click.ClickException, ConfigError, OSError, MemoryError:
             raise  # The backup is not to blame for these.
         except Exception as error:
             reason = str(error) if isinstance(error, Failed | GeraftError) else describe_user_error(error)
@@ -163,7 +163,7 @@ def _rehearse_newest(place: BackupDirectory | None, scratch: Scratch, attempt: C
             names = set(place.names(datetime.now(UTC)))
             try:
                 return attempt()
-            except (Failed, StorageError):
+            except Failed, StorageError:
                 scratch.check()
                 if names <= set(place.names(datetime.now(UTC))):
                     raise

@@ -215,5 +215,5 @@ class Tracer:
 def _expand_sql(cursor: apsw.Cursor) -> str:
     try:
         return cursor.expanded_sql
-    except (MemoryError, apsw.NoMemError):  # The text with the parameters exceeds SQLITE_LIMIT_LENGTH.
+    except MemoryError, apsw.NoMemError:  # The text with the parameters exceeds SQLITE_LIMIT_LENGTH.
         return cursor.sql

@@ -242,7 +242,7 @@ class Cursor:
         tracer = connection._new_tracer()
         try:
             return connection._run(partial(run, statement, bindings, tracer), statement.keyword)
-        except (apsw.SQLError, apsw.BusyError, apsw.AuthError):
+        except apsw.SQLError, apsw.BusyError, apsw.AuthError:
             # `sqlite3` prepares before BEGIN. Here that order would cost each transaction another call of `_run`.
             if not tracer.was_prepared:
                 connection.rollback()

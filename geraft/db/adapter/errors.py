@@ -5,11 +5,9 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
-
-T = TypeVar("T")
 
 # Any other result code is a plain DatabaseError.
 _CLASS_OF_CODE: dict[int, type[sqlite3.Error]] = {
@@ -55,7 +53,7 @@ def translate_error(error: apsw.Error) -> Exception:
     return translated
 
 
-def call_translating(function: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
+def call_translating[T](function: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
     """Call the function, and raise APSW's errors as those of `sqlite3`."""
     try:
         return function(*arguments, **options)

@@ -11,7 +11,7 @@ import sqlite3
 import time
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import gevent
 from gevent import getcurrent
@@ -20,13 +20,12 @@ from geraft.threads.native import existing_hub, fork_generation
 
 # The greenlet that uses a connection, then those that wait for it, each with the fork generation of its arrival.
 Turns = dict[object, int]
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 MAX_WAIT_SECONDS = 600.0
 _POLL_SECONDS = 0.0002
 
 
-def in_turn(method: Method) -> Method:
+def in_turn[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate a method so that only one thread or greenlet at a time uses the connection. Calls may be nested.
 
     The dict `self._turns` is the queue of callers, and the first caller in it runs. A dict is used because it stays

@@ -108,6 +108,6 @@ class MethodTable:
                 if about is None:
                     return None
                 keys += about
-        except (Malformed, ClassMismatch):
+        except Malformed, ClassMismatch:
             return None
         return keys

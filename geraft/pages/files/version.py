@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 from zlib_ng.zlib_ng import crc32
 
@@ -21,7 +20,6 @@ Pages = list[tuple[int, bytes]]
 """Pages with their numbers."""
 Read = Callable[[int, int], bytes]
 """A function that takes a size and an offset, and returns these bytes of a database's file."""
-T = TypeVar("T")
 
 
 class Version:
@@ -82,7 +80,7 @@ class Version:
         return -(-self.head.page_count // FANOUT)
 
 
-def in_batches(items: Iterable[T], size: int) -> Iterator[list[T]]:
+def in_batches[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
     remaining = iter(items)
     while batch := list(islice(remaining, size)):
         yield batch

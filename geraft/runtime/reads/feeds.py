@@ -199,7 +199,7 @@ class NodeFeeds:
                 mark = self._write(ask, SAVE_SECONDS)
             except FeedTaken:
                 raise
-            except (NothingHappened, OutcomeUnknown):
+            except NothingHappened, OutcomeUnknown:
                 pass  # the consumer sends its position again
         page = self._authorizer.visible(self._read(ask), ask.client)
         return page._replace(mark=mark, generation=applier.cluster_state.time.generation)

@@ -304,7 +304,8 @@ def encode_status(status: NodeStatus) -> pb.StatusRep:
     feeds = [pb.FeedStatus(**_values(feed)) for feed in status.feeds]
     records = {"peers": [pb.PeerStatus(**peer) for peer in peers], "receivers": receivers, "feeds": feeds}
     databases = [pb.DatabaseStatus(**_values(database)) for database in status.databases]
-    return pb.StatusRep(**values | records | {"databases": databases})
+    arguments: dict[str, Any] = {**values, **records, "databases": databases}
+    return pb.StatusRep(**arguments)
 
 
 def decode_status(record: pb.StatusRep) -> NodeStatus:
@@ -317,7 +318,8 @@ def decode_status(record: pb.StatusRep) -> NodeStatus:
     values = _read(NodeStatus, record) | {"listed_ids": tuple(record.listed_ids), "site_keys": tuple(record.site_keys)}
     parts = {"peers": tuple(PeerStatus(**peer) for peer in peers), "receivers": receivers, "feeds": feeds}
     databases = tuple(DatabaseStatus(**_read(DatabaseStatus, database)) for database in record.databases)
-    return NodeStatus(**values | parts | {"databases": databases})
+    arguments: dict[str, Any] = {**values, **parts, "databases": databases}
+    return NodeStatus(**arguments)
 
 
 _Status = NodeStatus | PeerStatus | ReceiverStatus | FeedStatus | DatabaseStatus

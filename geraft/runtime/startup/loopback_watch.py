@@ -47,5 +47,5 @@ def wait_for_loopback_error(listen: str, members: Callable[[], Iterable[str]]) -
 def _ips_of(address: str) -> list[str]:
     try:
         return [place[0] for place in resolve(address)]
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return []

@@ -45,7 +45,7 @@ def copy_value(value: Any) -> Any:
         return value.copy()
     try:
         return unpack(pack(value)) if needs_copy(value) else value
-    except (Unserializable, Malformed):
+    except Unserializable, Malformed:
         return value
 
 

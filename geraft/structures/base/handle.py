@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Generic, ParamSpec, TypeVar
 
 from geraft.errors import ArgumentRefused, Refused
 from geraft.objects.link import RemoteQuery
 from geraft.structures.base.state import SECONDS_MAX, StructureState, describe_argument
 from geraft.structures.base.wrong_kind import decode_wrong_kind
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-Store = TypeVar("Store", bound=StructureState)
 
-
-class StructureHandle(Generic[Store]):
+class StructureHandle[Store: StructureState]:
     """The base class of handles: a reference to one named structure of a store.
 
     A handle has no state of its own and costs nothing to create. The type parameter Store is the class that has the
@@ -42,7 +36,7 @@ class StructureHandle(Generic[Store]):
         return bool(call_store(getattr(self.store, query), self.name, wanted))
 
 
-def call_store(call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+def call_store[**P, R](call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a command or query of the store. Raises WrongKind, and the other errors of the call."""
     try:
         return call(*args, **kwargs)
@@ -52,7 +46,7 @@ def call_store(call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         raise decoded from None
 
 
-def without_stale_reads(store: Store) -> Store:
+def without_stale_reads[Store: StructureState](store: Store) -> Store:
     """Return the store with linearizable reads in place of stale ones. Any other consistency is kept."""
     link = store._geraft_link_or_none()
     if link is not None and link.reads_stale:
@@ -66,7 +60,7 @@ def is_unknown_query(query: object) -> bool:
     return isinstance(query, RemoteQuery) and not query.exists_on_node()
 
 
-def checked_key(key: T) -> T:
+def checked_key[T](key: T) -> T:
     """Return the key. Raises TypeError if it is not hashable, like a dict or set."""
     hash(key)
     return key

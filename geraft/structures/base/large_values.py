@@ -97,7 +97,7 @@ class LentDict(_Lent, dict[Any, Any]):
         self._use(key)
 
     def get(self, key: Any, default: Any = None, /) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401  (this is that method)
+        return self[key] if key in self else default
 
     def setdefault(self, key: Any, default: Any = None, /) -> Any:
         if key not in self:

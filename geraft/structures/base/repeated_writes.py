@@ -7,15 +7,11 @@ names that 0.5.0 has (tests/compat/test_upgrade_in_place.py).
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from geraft.objects.link import is_node
 from geraft.objects.replicated import ReplicatedObject
 
-Store = TypeVar("Store", bound=ReplicatedObject)
 
-
-def with_repeated_writes(store: Store) -> Store:
+def with_repeated_writes[Store: ReplicatedObject](store: Store) -> Store:
     """Return the store with the option exactly_once. A store over a Client keeps the option of that client."""
     link = store._geraft_link_or_none()
     if link is not None and is_node(link._shared.cluster):

@@ -210,7 +210,7 @@ kinds: dict[str, type[Structure]] = {}
 """The registered subclasses of Structure by their `kind`, for restoring snapshots."""
 
 
-def register_structure(kind: type[S]) -> type[S]:
+def register_structure[S: Structure](kind: type[S]) -> type[S]:
     """Register a class of structures for use in snapshots."""
     kinds[kind.kind] = kind
     return kind
@@ -331,7 +331,7 @@ class StructureState(ReplicatedObject):
                     keys = [_ALL_KEYS_ON_TRIAL]
                 case _:
                     keys = [Key(given["name"], changes)]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return None
         return keys if all(type(key.name) is str for key in keys) else None
 

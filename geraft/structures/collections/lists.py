@@ -363,7 +363,7 @@ class List(StructureHandle[ListCommands], MutableSequence[T]):
                 return
 
 
-def _as_list(other: list[T] | List[T]) -> list[T]:
+def _as_list[T](other: list[T] | List[T]) -> list[T]:
     """Return a plain list, for comparison and concatenation."""
     return other.copy() if isinstance(other, List) else other
 
@@ -383,7 +383,7 @@ def _lacks_order(ordered: list[Any]) -> bool:
     version of Python.
     """
     try:
-        if all(map(le, ordered, ordered[1:])):
+        if all(map(le, ordered, ordered[1:], strict=False)):
             return False
     except TypeError:  # a class of the user that defines only __lt__
         return False

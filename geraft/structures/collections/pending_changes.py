@@ -182,6 +182,6 @@ def _keys_of(
     try:
         kind, find_keys = table[method.name]
         keys = list(find_keys(given))
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return "", []
     return (kind, keys) if KEY_TYPES.issuperset(map(type, keys)) else ("", [])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator, MutableMapping
-from typing import Any, TypeVar
+from typing import Any
 
 from geraft.errors import Conflict, Refused
 from geraft.objects.methods import command
@@ -16,8 +16,6 @@ from geraft.structures.collections.dict_state import DictChange, DictCommands, D
 from geraft.structures.queueing.queue_state import QueueCommands, QueueState, check_priority
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
-
-R = TypeVar("R")
 
 PAUSE_SECONDS_MAX = 0.1
 TRANSACTION_SECONDS = 30.0
@@ -184,7 +182,7 @@ class TransactionDict(MutableMapping[Any, Any]):
             return True  # the command that writes it raises a clear error
 
 
-def transact(
+def transact[R](
     store: TransactionCommands,
     change: Callable[[Transaction], R],
     timeout_seconds: float,

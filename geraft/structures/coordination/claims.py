@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 import gevent
 
@@ -23,9 +23,6 @@ from geraft.structures.coordination.lease_renewer import Lease, LeaseRenewer, To
 from geraft.structures.coordination.lease_state import WAITING, ClaimStatus
 from geraft.threads.native import monotonic
 from geraft.watches.notifications import wait_for
-
-R = TypeVar("R")
-Commands = TypeVar("Commands", bound=StructureState)
 
 LEASE_SECONDS = 15.0
 """How long the claims of a process remain held after its death."""
@@ -240,7 +237,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         if not wait_for(look, claim_topic(lease.name, lease.claim), deadline, self.store):
             try:
                 status = call_store(self.store.claim_end, lease.name, lease.claim, True)
-            except (NothingHappened, OutcomeUnknown):
+            except NothingHappened, OutcomeUnknown:
                 status = []
             if len(status) < 2:
                 self._renewer.end(lease)
@@ -269,7 +266,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
         try:
             status = retry_idempotent(end, monotonic() + RELEASE_SECONDS)
-        except (NothingHappened, OutcomeUnknown):
+        except NothingHappened, OutcomeUnknown:
             self._renewer.end(lease)
             return
         if not status and attempts == 1:  # a repeated attempt may find the claim ended by an earlier one
@@ -278,7 +275,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
             )
 
 
-def retry_idempotent(attempt: Callable[[], R], deadline: float) -> R:
+def retry_idempotent[R](attempt: Callable[[], R], deadline: float) -> R:
     """Call `attempt` until its outcome is known, or the deadline has passed. For commands that are safe to repeat."""
     began_at = monotonic()
 
@@ -307,7 +304,7 @@ def call_seconds(store: StructureState) -> float:
     return time_limits.call_seconds if link is None else link.call_seconds
 
 
-def with_deadline(store: Commands, deadline: float | None) -> Commands:
+def with_deadline[Commands: StructureState](store: Commands, deadline: float | None) -> Commands:
     """Return the store with a shorter time limit for its calls, if the deadline is near."""
     left_seconds = time_limits.call_seconds if not deadline else deadline - monotonic()
     return (

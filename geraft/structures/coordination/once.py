@@ -490,7 +490,7 @@ class Once(StructureHandle[OnceCommands]):
 
         try:
             done = retry_idempotent(end, monotonic() + lease.seconds)
-        except (NothingHappened, OutcomeUnknown):
+        except NothingHappened, OutcomeUnknown:
             done = False
         if not done:
             log.warning(

@@ -7,7 +7,7 @@ taker's process renews that claim.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from geraft.common.logs import Logger
 from geraft.errors import AnswerLost, FeatureLevelTooLow, NothingHappened, OutcomeUnknown, Rejected
@@ -23,7 +23,6 @@ from geraft.threads.waiters import Waiter
 
 log = Logger(__name__)
 
-R = TypeVar("R")
 
 UNSTORED = "the changes of its acknowledgement could not be stored"
 OUTAGE_PAUSE_SECONDS = 0.1
@@ -55,10 +54,7 @@ class TakenMessage(Protocol):
     def _claim(self) -> Claim: ...
 
 
-M = TypeVar("M", bound=TakenMessage)
-
-
-def through_outage(call: Callable[[], R], waits: Callable[[], bool]) -> R:
+def through_outage[R](call: Callable[[], R], waits: Callable[[], bool]) -> R:
     """Repeat an idempotent call until the cluster answers. Raises the call's last error once waits() is false."""
     is_logged = False
     while True:
@@ -73,7 +69,7 @@ def through_outage(call: Callable[[], R], waits: Callable[[], bool]) -> R:
         Waiter().wait(OUTAGE_PAUSE_SECONDS)
 
 
-def acknowledge_all(
+def acknowledge_all[M: TakenMessage](
     messages: Sequence[M], take: Take | None = None, transaction: Transaction | None = None
 ) -> list[M] | None:
     """Acknowledge messages of one cluster in one log entry.

@@ -57,7 +57,7 @@ def release(message: Message[Any], delay_seconds: float = 0) -> None:
     """Release the message, also if the cluster can't be reached."""
     try:
         message.release(delay_seconds=delay_seconds)
-    except (NothingHappened, OutcomeUnknown):
+    except NothingHappened, OutcomeUnknown:
         pass  # the process completes the release in the background
 
 

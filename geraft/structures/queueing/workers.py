@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from math import inf
 from queue import Empty
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from geraft.common.lazy import save_c_handler
 from geraft.common.logs import Logger
@@ -25,7 +25,6 @@ __all__ = ["QueueGroup", "Worker", "ends_process", "retry_delay_seconds"]
 
 log = Logger(__name__)
 
-T = TypeVar("T")
 
 RETRY_SECONDS_MAX = 3600.0
 """The longest delay before a failed message is delivered again."""
@@ -33,7 +32,7 @@ FAREWELL_SECONDS = 300.0
 """How long a stopped worker waits for the cluster in order to acknowledge its processed messages."""
 
 
-class Worker(Generic[T]):
+class Worker[T]:
     """Processes the messages of some queues until it is stopped.
 
         worker = Worker([store.queue("mails", attempts_max=3)], lambda message: send(message.value))
@@ -181,7 +180,7 @@ class Worker(Generic[T]):
                 if not message.is_settled:
                     delay_seconds = 0 if is_the_end else retry_delay_seconds(message.attempt)
                     message.give_back(delay_seconds=delay_seconds, why=describe_error(error))
-            except (NothingHappened, OutcomeUnknown):
+            except NothingHappened, OutcomeUnknown:
                 pass  # it is given back when the cluster is back
             if is_the_end:
                 raise

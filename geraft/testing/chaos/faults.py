@@ -104,7 +104,7 @@ class FaultRunner:
     def _leader(self) -> str:
         try:
             return self.cluster.leader(LEADER_TIMEOUT_SECONDS)
-        except (AssertionError, GeraftError):
+        except AssertionError, GeraftError:
             return ""
 
     @contextmanager

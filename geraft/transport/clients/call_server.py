@@ -564,7 +564,7 @@ class CallService:
         """
         try:
             header, proven_member = opening_header(context), self.authorizer.proven_member(context)
-        except (BadMessage, GeraftError):
+        except BadMessage, GeraftError:
             return False
         return self.is_of_member(header, proven_member)
 

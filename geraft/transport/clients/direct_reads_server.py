@@ -74,7 +74,7 @@ class DirectReadService:
                 frames.send(
                     self._answer(message, message_bytes_max), monotonic() + time_limits.connection_direct_send_seconds
                 )
-        except (OSError, BadMessage):
+        except OSError, BadMessage:
             pass  # the caller has disconnected, or was idle
         finally:
             frames.close()

@@ -206,7 +206,7 @@ class FrameOutbox:
                 pieces = list(islice(self._pieces, PIECES_AT_A_TIME)) if len(self._pieces) > 1 else None
             try:
                 sent = sock.send(first, MSG_NOSIGNAL) if pieces is None else sock.sendmsg(pieces, (), MSG_NOSIGNAL)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 self._continue_on_hub(sock)
                 return
             except OSError:
@@ -532,7 +532,7 @@ class FrameConnection(FrameReader):
             self._hub.hub.wait(self._news)
             try:
                 data = self._socket.recv(size)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 continue
             if not data:
                 raise OSError(errno.ECONNRESET, "the peer ended the connection")

@@ -155,7 +155,7 @@ def spawn_beside(run: Callable[[], None], *, name: str) -> None:
         start_native_thread(run, name=name)
 
 
-def submit_beside(run: Callable[[], T], *, name: str) -> futures.Future[T]:
+def submit_beside[T](run: Callable[[], T], *, name: str) -> futures.Future[T]:
     """Run a blocking call with spawn_beside, and return its future. Raises ValueError, as a closed channel does, if no
     thread can be started."""
     future: futures.Future[T] = futures.Future()

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError
 
@@ -22,7 +22,6 @@ from geraft.transport.protocol.wire import BadMessage
 
 log = Logger(__name__)
 
-T = TypeVar("T")
 
 if TYPE_CHECKING:
     Context = grpc.ServicerContext
@@ -30,7 +29,7 @@ else:
     Context = Any
 
 
-def with_failure_status(handler: Callable[[Any, Context], T]) -> Callable[[Any, Context], T]:
+def with_failure_status[T](handler: Callable[[Any, Context], T]) -> Callable[[Any, Context], T]:
     """Turn every exception of the handler into a gRPC status and a pb.Failure."""
 
     def serve(request: Any, context: Context) -> T:

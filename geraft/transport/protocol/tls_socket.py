@@ -175,7 +175,7 @@ class TlsSocket(socket):
                     self._is_flushed()  # the other end may have requested new keys
                 if pieces:
                     return b"".join(pieces)
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+            except ssl.SSLZeroReturnError, ssl.SSLEOFError:
                 return b"".join(pieces)
             self._take_in()
 
@@ -221,7 +221,7 @@ class TlsSocket(socket):
         while unsent:
             try:
                 sent = super().send(unsent, MSG_NOSIGNAL)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 self._unsent = unsent
                 return False
             unsent = memoryview(unsent)[sent:] if sent < len(unsent) else self._outgoing.read()
@@ -251,7 +251,7 @@ class TlsFrameConnection(FrameConnection):
         if self._encrypted.has_more:
             try:
                 data = self._encrypted.recv(size)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return super().receive(size)
             if data:
                 return data
@@ -277,6 +277,4 @@ def unix_pair() -> tuple[socket, socket]:
 
 def _chain_of(tls: Any) -> list[bytes]:
     """DER of the verified certificate chain, up to the trusted authority."""
-    if hasattr(tls, "get_verified_chain"):  # since Python 3.13
-        return list(tls.get_verified_chain())
-    return [ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in tls._sslobj.get_verified_chain()]
+    return list(tls.get_verified_chain())

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as Record
@@ -32,8 +32,6 @@ from geraft.names import check_id, printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import encoding as records
 from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
-
-R = TypeVar("R", bound=Record)
 
 
 class BadMessage(ValueError):
@@ -292,7 +290,7 @@ def checked_id(id: str, what: str = "a node id") -> str:
         raise BadMessage(str(error)) from None
 
 
-def parse(parser: Callable[[bytes], R], encoded: bytes) -> R:
+def parse[R: Record](parser: Callable[[bytes], R], encoded: bytes) -> R:
     """Decode protobuf. Raises BadMessage."""
     try:
         return parser(encoded)
@@ -300,7 +298,7 @@ def parse(parser: Callable[[bytes], R], encoded: bytes) -> R:
         raise BadMessage("the bytes can't be decoded as the expected protobuf message") from None
 
 
-def parse_answer(parser: Callable[[bytes], R], encoded: bytes) -> R:
+def parse_answer[R: Record](parser: Callable[[bytes], R], encoded: bytes) -> R:
     """Decode protobuf like `parse`, and escape all texts so that they are safe to print on a terminal."""
     record = parse(parser, encoded)
     _make_printable(record)

@@ -130,7 +130,7 @@ class Port:
                 self._hub.hub.wait(readable)
                 try:
                     descriptor, _ = listener._accept()
-                except (BlockingIOError, InterruptedError, ConnectionError):
+                except BlockingIOError, InterruptedError, ConnectionError:
                     continue  # the connection was closed before it was accepted
                 except OSError as error:
                     self._log_rarely("a connection could not be accepted", error)
@@ -377,7 +377,7 @@ def _pump(hub: Any, source: socket, sink: socket) -> None:
             hub.wait(readable)
             try:
                 received = source.recv(PIECE_BYTES_MAX)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 continue
             if not received:
                 return
@@ -385,7 +385,7 @@ def _pump(hub: Any, source: socket, sink: socket) -> None:
             while left:
                 try:
                     left = left[sink.send(left, MSG_NOSIGNAL) :]
-                except (BlockingIOError, InterruptedError):
+                except BlockingIOError, InterruptedError:
                     hub.wait(limit)
     except OSError:
         pass  # one of the sockets has ended

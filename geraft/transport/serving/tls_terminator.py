@@ -55,7 +55,7 @@ def wait_for_protocol(hub: HubThread, sock: socket) -> bytes:
         while True:
             try:
                 begun = sock.recv(PROTOCOL_BYTES, MSG_PEEK)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 hub.hub.wait(readable)
                 continue
             if begun != AMBIGUOUS:
@@ -203,7 +203,7 @@ class TlsTerminator:
                     continue
                 try:
                     data = sock.recv(BEFORE_CALL_BYTES_MAX)
-                except (BlockingIOError, InterruptedError):
+                except BlockingIOError, InterruptedError:
                     self._hub.hub.wait(readable)
                     continue
                 if not data:
@@ -224,7 +224,7 @@ class TlsTerminator:
                 try:
                     if not socket.recv(sock, 64 * 1024):  # without TLS, as the handshake may have failed
                         return
-                except (BlockingIOError, InterruptedError):
+                except BlockingIOError, InterruptedError:
                     self._hub.hub.wait(readable)
         finally:
             readable.stop()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Any, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
@@ -16,9 +16,6 @@ from geraft.web import SiteNames, Visits
 from geraft_django import conf, late
 from geraft_django.db import options
 from geraft_django.serving import has_served
-
-Object = TypeVar("Object", bound=geraft.ReplicatedObject)
-
 
 visits = Visits()
 """The read-your-writes state of the requests in progress."""
@@ -57,7 +54,7 @@ _in_tests: list[Any] = []
 @overload
 def store() -> late.Structures: ...
 @overload
-def store(kind: type[Object]) -> Object: ...
+def store[Object: geraft.ReplicatedObject](kind: type[Object]) -> Object: ...
 def store(kind: type[Any] | None = None) -> Any:
     """Return the cluster's replicated object, which is a Structures object by default.
 

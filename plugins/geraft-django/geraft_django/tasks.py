@@ -187,7 +187,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
             if held is not None and held["status"] == TaskResultStatus.FAILED:  # `geraft tasks` may be requeuing it
                 with result_lock(self._store, self._results.name, message.value):
                     held = self._results.get(message.value)
-        except (NothingHappened, OutcomeUnknown):
+        except NothingHappened, OutcomeUnknown:
             release(message)
             return None
         if held is None:
@@ -210,7 +210,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         _set(found, status=TaskResultStatus.RUNNING, started_at=found.started_at or now, last_attempted_at=now)
         try:
             self._keep(found)
-        except (NothingHappened, OutcomeUnknown):
+        except NothingHappened, OutcomeUnknown:
             release(message)  # after the outage another worker may hold it
             return
         except Rejected as error:  # the arguments leave no room for the worker's id

@@ -155,7 +155,7 @@ def manage(*arguments: str, **variables: str) -> str:
 def test_tests_of_a_project_need_no_node(project: Path, processes: int, variables: dict[str, str]) -> None:
     (project / "temporary").mkdir()
     output = manage("test", f"--parallel={processes}", TMPDIR=str(project / "temporary"), **variables)
-    assert "Found 3 test(s)" in output  # Python 3.12.1 leaves skipped tests out of the number that have run
+    assert "Found 3 test(s)" in output
     assert "OK (skipped=1)" in output
     assert not (project / "n1").exists()
     assert [*project.glob("*.sqlite3*"), *project.glob("temporary/geraft-*")] == []

@@ -431,7 +431,7 @@ def _plain_copy(value: Any) -> Any:
     try:
         copy = _to_storable(value, False)
         pack(copy)
-    except (Unserializable, RecursionError):
+    except Unserializable, RecursionError:
         return None
     return copy
 

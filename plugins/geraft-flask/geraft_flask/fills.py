@@ -4,14 +4,12 @@ found missing. Fills are buffered from after the session is opened until the vie
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from flask import Flask, after_this_request, got_request_exception, request, request_started, request_tearing_down
 
 from geraft.calls.waiting_writes import end_waiting
 from geraft.frameworks.fills import begin_fills
-
-T = TypeVar("T")
 
 batching_names: set[str] = set()
 """The names of the caches of this process that have the option batch_fills."""
@@ -31,7 +29,7 @@ def _begin(app: Flask, **_: Any) -> None:
         after_this_request(_end_before_session_is_saved)
 
 
-def _end_before_session_is_saved(response: T) -> T:
+def _end_before_session_is_saved[T](response: T) -> T:
     end_waiting()
     return response
 

@@ -31,7 +31,8 @@ def watch_visits(app: Flask, name: str) -> Visits:
 
     def signer() -> Signer:
         before = app.config.get("SECRET_KEY_FALLBACKS") or ()
-        return Signer([*reversed(before), app.secret_key or ""], salt="geraft own writes")  # the last key signs
+        keys: list[Any] = [*reversed(before), app.secret_key or ""]  # the last key signs
+        return Signer(keys, salt="geraft own writes")
 
     def place() -> dict[str, Any]:
         """Return the attributes of the cookie, which are those of the session cookie."""
@@ -49,7 +50,7 @@ def watch_visits(app: Flask, name: str) -> Visits:
     def watched(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         try:
             mark = signer().unsign(parse_cookie(environ).get(name, "")).decode()
-        except (BadSignature, UnicodeError):
+        except BadSignature, UnicodeError:
             mark = ""
         with visits.visit(mark) as visit:
 

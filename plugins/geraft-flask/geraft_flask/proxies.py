@@ -6,13 +6,11 @@ modules that it has loaded before lack this function.
 
 from __future__ import annotations
 
-from typing import TypeVar, cast
+from typing import cast
 
 from werkzeug.local import LocalProxy
 
-T = TypeVar("T")
 
-
-def without_proxy(value: T) -> T:
+def without_proxy[T](value: T) -> T:
     """Return the present object of a proxy such as current_app or current_geraft; any other value unchanged."""
     return cast(T, value._get_current_object()) if isinstance(value, LocalProxy) else value

@@ -66,7 +66,7 @@ def send(name: str) -> Response:
         abort(404)
     try:
         file = Upload(files(), name)
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         abort(404)
     if request.if_match and file.id not in request.if_match:  # Werkzeug would still send a range
         abort(412)

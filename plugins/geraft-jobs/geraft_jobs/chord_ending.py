@@ -186,7 +186,7 @@ class ChordEnding:
         puts = self._report_outbox.puts
         try:
             records.mark_sent(puts)
-        except (FeatureLevelTooLow, CommandTooLarge):
+        except FeatureLevelTooLow, CommandTooLarge:
             if not records.progress().sent:
                 put_once(records, puts)
                 records.mark_sent()

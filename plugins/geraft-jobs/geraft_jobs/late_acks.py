@@ -89,7 +89,7 @@ def _are_stored(name: str) -> bool | None:
         return None if of_event_loop.count or os.path.exists(path) else True
     try:
         os.kill(int(pid), 0)
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return not path.exists()  # the process may have finished the writes just before its end
     return None
 

@@ -27,7 +27,7 @@ from functools import partial
 from math import inf
 from struct import Struct
 from time import monotonic, sleep
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from celery import _state, signals
 from celery.exceptions import BackendError, Reject
@@ -43,7 +43,6 @@ from geraft_jobs.attempts import Attempt, Limits
 
 log = get_logger(__name__)
 
-R = TypeVar("R")
 
 END_SECONDS = 10.0
 """How long a worker still waits for the cluster after it was asked to shut down."""
@@ -307,7 +306,7 @@ def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: 
         raise write.error
 
 
-def read(step: Callable[[], R]) -> R:
+def read[R](step: Callable[[], R]) -> R:
     """Call step(), a function that reads from the cluster, and return its result.
 
     In a worker, the read is retried during an outage, up to the same deadline that applies to a blocking write.
@@ -341,7 +340,7 @@ def as_caller(function: Callable[[], None]) -> Callable[[], None]:
     return run
 
 
-def _repeat(step: Callable[[], R], gives_up: Callable[[], bool]) -> R:
+def _repeat[R](step: Callable[[], R], gives_up: Callable[[], bool]) -> R:
     while True:
         try:
             return step()

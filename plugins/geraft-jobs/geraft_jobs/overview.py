@@ -247,5 +247,5 @@ def _id_and_task(kind: str, value: Any) -> tuple[str, str] | None:
             return None
         headers = fields.get("headers") or {}  # without id and task in plain kombu, and in Celery's protocol 1
         return str(headers.get("id", "")), str(headers.get("task", ""))
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         return None

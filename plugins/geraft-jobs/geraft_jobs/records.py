@@ -160,7 +160,7 @@ class Records:
         nearest = self.store.with_options(consistency="stale", timeout_seconds=1)
         try:
             return bool(nearest.dict(self.pending.name).get(id) == CANCELLED)
-        except (NothingHappened, OutcomeUnknown):
+        except NothingHappened, OutcomeUnknown:
             return False
 
     def cancel(self, id: str) -> bool:

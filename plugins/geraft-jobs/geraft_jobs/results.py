@@ -391,7 +391,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if on_interval is not None:
                 on_interval()
 
-        return iter(super().iter_native(result, timeout, interval, no_ack, on_message, look))
+        results: Iterable[tuple[str, Any]] = super().iter_native(result, timeout, interval, no_ack, on_message, look)
+        return iter(results)
 
     # Chords: each part is stored once, even if its task runs twice.
 
@@ -594,7 +595,7 @@ def ending_at(deadline: float) -> Iterator[None]:
         _get_deadline.reset(token)
 
 
-def until(deadline: float, attempt: Callable[[], R]) -> R:
+def until[R](deadline: float, attempt: Callable[[], R]) -> R:
     """Return attempt(), which is repeated while the cluster can't be reached. Raises Celery's TimeoutError at the
     deadline.
     """

@@ -209,7 +209,7 @@ class TaskWorker(Worker[Any]):
             return
         try:
             reason = records.reason_to_skip(call["id"])
-        except (NothingHappened, OutcomeUnknown):
+        except NothingHappened, OutcomeUnknown:
             release(message)  # after the outage another worker may hold it
             return
         if reason:

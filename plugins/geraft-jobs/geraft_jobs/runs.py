@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from time import monotonic
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from geraft_jobs.records import CANCELLED, CANCELLED_TEXT, Records, Status
 from geraft_jobs.waiting import found_in
-
-R = TypeVar("R")
 
 PAUSE_SECONDS = 5.0
 
@@ -29,7 +27,7 @@ class HasRecords(Protocol):
     def records(self) -> Records: ...
 
 
-class Run(Generic[R]):
+class Run[R]:
     """A handle for one queued call of a task. Another process can get the same handle with `task.run(id)`."""
 
     def __init__(self, tasks: HasRecords, id: str) -> None:

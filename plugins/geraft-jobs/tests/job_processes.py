@@ -63,7 +63,7 @@ class Processes:
         for name in names:
             try:
                 os.killpg(self.running[name].pid, signal.SIGKILL)
-            except (ProcessLookupError, PermissionError):  # macOS raises the latter if all have ended
+            except ProcessLookupError, PermissionError:  # macOS raises the latter if all have ended
                 pass
         for name in names:
             try:

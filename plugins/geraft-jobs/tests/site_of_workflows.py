@@ -184,7 +184,7 @@ def start(shape: Shape) -> Any:
     """Send a workflow, and return its result; None if Celery refuses it, as older releases do with some links."""
     try:
         return build(shape).apply_async()
-    except (TypeError, AttributeError):
+    except TypeError, AttributeError:
         return None
 
 

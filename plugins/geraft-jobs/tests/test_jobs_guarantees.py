@@ -40,7 +40,7 @@ COLUMNS = [
 HAS_DJANGO_TASKS = bool(find_spec("geraft_django") and find_spec("django.tasks"))
 WAYS = [
     "later",
-    # Django 6 needs a newer Python than the oldest supported one.
+    # The environments with Django 5.2 have no django.tasks.
     pytest.param(
         "django",
         marks=[pytest.mark.interpreter, pytest.mark.skipif(not HAS_DJANGO_TASKS, reason="needs Django 6")],

@@ -70,7 +70,7 @@ def setting_descriptions() -> dict[str, str]:
     """Return the description of each setting from the source of Config; an empty dict if there is no source."""
     try:
         (config,) = ast.parse(getsource(Config)).body
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return {}
     assert isinstance(config, ast.ClassDef)
     found = {}

@@ -53,7 +53,7 @@ def _keys_of(client: Client) -> Iterator[Client]:
     """Yield the client, for requests to the key-value store. Raises Missing if the cluster runs another app."""
     try:
         yield client
-    except (Refused, ReadFailed):
+    except Refused, ReadFailed:
         word, _, name = client.status().app.partition(" ")
         if word == "object":
             raise Missing(f"the cluster holds a {name}, and no key-value store") from None
