@@ -23,6 +23,8 @@ def site_of_caches() -> opened.OpenedSite:
 
 def are_tests_running() -> bool:
     """Return whether a test runner has set the test environment up. A shell that does so has the real models."""
+    if getattr(sys.modules.get("django.test.runner"), "_worker_id", 0):
+        return True  # Django 5.2 sets no environment up in a worker of `test --parallel` that a fork server has started
     state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
     return hasattr(state, "saved_data") and ("django.test.runner" in sys.modules or "pytest" in sys.modules)
 

@@ -17,6 +17,8 @@ import pytest
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 pytest.importorskip("apsw", reason="make .venv/dev installs it")
 
+import django
+
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # starts Django in several processes
@@ -159,6 +161,16 @@ def test_tests_of_a_project_need_no_node(project: Path, processes: int, variable
     assert "OK (skipped=1)" in output
     assert not (project / "n1").exists()
     assert [*project.glob("*.sqlite3*"), *project.glob("temporary/geraft-*")] == []
+
+
+def test_workers_of_a_fork_server_never_reach_the_cluster(project: Path) -> None:
+    """It is the default start method on Linux. Django 5.2 leaves its workers with the settings of the real database."""
+    command = [sys.executable, "manage.py", "test", "--parallel=2"]
+    environment = os.environ | {"START": "forkserver"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
+    assert not (project / "n1").exists()
+    expected = "OK (skipped=1)" if django.VERSION >= (6,) else 'call multiprocessing.set_start_method("fork")'
+    assert expected in done.stderr, done.stderr
 
 
 SLOW_MIGRATION = """

@@ -7,6 +7,7 @@ creation code treats it as a file, while DatabaseWrapper reports a database in m
 from __future__ import annotations
 
 import atexit
+import multiprocessing
 import os
 import shutil
 import tempfile
@@ -14,6 +15,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
+import django
+from django.db import NotSupportedError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.sqlite3 import creation
 
@@ -40,6 +43,12 @@ class DatabaseCreation(creation.DatabaseCreation):  # type: ignore[misc]
         return name
 
     def _clone_test_db(self, *arguments: Any, **options: Any) -> None:
+        if django.VERSION < (6,) and multiprocessing.get_start_method() == "forkserver":
+            raise NotSupportedError(
+                "the workers of parallel tests would use the real cluster, because Django before 6.0 does not support"
+                ' the start method "forkserver": call multiprocessing.set_start_method("fork") in manage.py, or leave'
+                " --parallel out"
+            )
         with self.connection.cursor() as cursor:
             cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the base class copies only the main file
         super()._clone_test_db(*arguments, **options)
