@@ -165,12 +165,10 @@ $(VENV)-3.%/suite: $(SETTINGS)
 	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -e '.[suite]' $(PLUGINS)
 	@touch $@
 
-# Flask-Session 0.8 asks for Flask 2.2, but the tests of sessions can run with it on the lowest Flask too.
 $(VENV)-lowest/suite: $(SETTINGS) tools/lowest_versions.py
 	[ -f $(@D)/made ] || tools/make-venv "$(PYTHON)" $(@D)
 	$(@D)/bin/python tools/lowest_versions.py >$(@D)/constraints.txt
 	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -c $(@D)/constraints.txt -e '.[suite]' $(PLUGINS)
-	$(@D)/bin/python $(INSTALL) --no-deps flask-session==0.8.0 msgspec
 	@touch $@
 
 $(VENV)-django5/suite: $(SETTINGS)
