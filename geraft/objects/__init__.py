@@ -46,17 +46,26 @@ snapshots       serialisation of the object's state
 
 from __future__ import annotations
 
-from geraft.objects.methods import command, query
-from geraft.objects.registry import register_type
-from geraft.objects.replicated import ReplicatedObject
-
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from geraft.objects.history import MethodCall, method_calls
+    from geraft.objects.methods import command, query
+    from geraft.objects.registry import register_type
+    from geraft.objects.replicated import ReplicatedObject
 
 __all__ = ["MethodCall", "ReplicatedObject", "command", "method_calls", "query", "register_type"]
 
 if not TYPE_CHECKING:
     from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazy_exports(globals(), {"geraft.objects.history": ["MethodCall", "method_calls"]})
+    # An import of a module locks it, and then waits for its package. If the package imported that module in turn, two
+    # threads that first use geraft at the same time would deadlock.
+    __getattr__, __dir__ = lazy_exports(
+        globals(),
+        {
+            "geraft.objects.history": ["MethodCall", "method_calls"],
+            "geraft.objects.methods": ["command", "query"],
+            "geraft.objects.registry": ["register_type"],
+            "geraft.objects.replicated": ["ReplicatedObject"],
+        },
+    )

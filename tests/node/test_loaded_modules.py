@@ -208,6 +208,12 @@ for call in (query, lambda: cache.set("a", 1), lambda: geraft_django.store(), la
     loaded_by(AS_COMMAND + DJANGO + program, unused)
 
 
+@pytest.mark.parametrize("package", ["geraft.objects", "geraft.db.adapter", "geraft.structures", "geraft.client"])
+def test_package_that_is_loaded_late_imports_none_of_its_modules(package: str, unused: Place) -> None:
+    """A thread that imports a module locks it, and waits for the package. The package must not wait for that module."""
+    assert [name for name in loaded_by(f"import {package}", unused) if name.startswith(f"{package}.")] == []
+
+
 def test_node_is_imported_with_the_switch_interval_of_a_scan(unused: Place) -> None:
     program = """
 import geraft_django

@@ -14,10 +14,27 @@ forks.py        keeps SQLite usable in a forked child
 errors.py       translates APSW's exceptions
 """
 
-from geraft.db.adapter.base import LEGACY_TRANSACTION_CONTROL
-from geraft.db.adapter.connection import SqliteConnection
-from geraft.db.adapter.cursor import Cursor
-from geraft.db.adapter.errors import translate_error
-from geraft.db.adapter.row import Row
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from geraft.db.adapter.base import LEGACY_TRANSACTION_CONTROL
+    from geraft.db.adapter.connection import SqliteConnection
+    from geraft.db.adapter.cursor import Cursor
+    from geraft.db.adapter.errors import translate_error
+    from geraft.db.adapter.row import Row
 
 __all__ = ["LEGACY_TRANSACTION_CONTROL", "Cursor", "Row", "SqliteConnection", "translate_error"]
+
+if not TYPE_CHECKING:
+    from geraft.common.lazy import lazy_exports
+
+    # These imports are late for the same reason as in geraft.objects.
+    __getattr__, __dir__ = lazy_exports(
+        globals(),
+        {
+            "geraft.db.adapter.base": ["LEGACY_TRANSACTION_CONTROL"],
+            "geraft.db.adapter.connection": ["SqliteConnection"],
+            "geraft.db.adapter.cursor": ["Cursor"],
+            "geraft.db.adapter.errors": ["translate_error"],
+            "geraft.db.adapter.row": ["Row"],
+        },
+    )
