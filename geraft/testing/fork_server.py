@@ -11,6 +11,7 @@ When run as a program (python -m geraft.testing.fork_server DESCRIPTOR MODULE ..
 from __future__ import annotations
 
 import atexit
+import ctypes
 import gc
 import itertools
 import json
@@ -48,7 +49,29 @@ HASH_SEEDS = 2
 Other lists of modules get only one server, because each server takes a second to start.
 """
 
-POSSIBLE = hasattr(os, "pidfd_open")
+_SYS_PIDFD_OPEN = 434
+
+
+def _open_pidfd(pid: int) -> int:
+    """Return a descriptor that becomes readable when the process ends. Raises OSError.
+
+    This makes the system call itself, because builds of Python for older systems, such as conda's, lack os.pidfd_open.
+    """
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open has failed")
+    return descriptor
+
+
+def _has_pidfds() -> bool:
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.close(_open_pidfd(os.getpid()))
+            return True
+    return False
+
+
+POSSIBLE = _has_pidfds()
 """Whether this system supports fork servers."""
 
 
@@ -301,7 +324,7 @@ def _fork_for(control: socket.socket) -> list[str] | None:
                 os.setsid()
             _set_up_child(words[0], environment, directory, descriptors)
             return list(words)
-        children[os.pidfd_open(pid)] = pid, descriptors.pop()
+        children[_open_pidfd(pid)] = pid, descriptors.pop()
         for descriptor in descriptors:
             os.close(descriptor)
         control.send(b"%d" % pid)
