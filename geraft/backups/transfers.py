@@ -126,7 +126,7 @@ class Transfers:
     def delete_directory(self, directory: str) -> None:
         with self._explaining_errors("cleaned up"):
             self._connections.run(lambda files, root: files.rm(f"{root}/{directory}/", recursive=True))
-            if any(self.list(directory).values()):  # s3fs ignores the refusal to delete several files.
+            if any(self.list(directory).values()):  # An older s3fs ignores a refusal to delete several files.
                 raise PermissionError(f"the files in {directory} were not deleted")
 
     @contextlib.contextmanager

@@ -110,7 +110,10 @@ def test_segments_that_may_not_be_deleted_are_reported(url: str, bucket: StrictB
     place.put_segment("identity.0", 1, 1, 9, NOW - timedelta(days=2), b"entries")
     place.put_segment("identity.0", 10, 10, 30, NOW, b"entries")
     bucket.denied.add("DELETE")
-    with pytest.raises(StorageFailed, match="were not deleted"):
+    # Newer releases of s3fs report the refusal themselves.
+    with pytest.raises(
+        StorageFailed, match=r"can't be cleaned up: .*(were not deleted|Failed to delete .*AccessDenied)"
+    ):
         retention_after(place, NOW, 30).expire(timedelta(hours=1))
     bucket.denied.clear()
     retention_after(place, NOW, 30).expire(timedelta(hours=1))

@@ -40,7 +40,8 @@ class StrictBucket:
 
     def _refusal_of(self, request: Request) -> Response | None:
         if "delete" in request.args:  # S3 lists the files that stay in an answer with the status 200.
-            stays = "<DeleteResult><Error><Code>AccessDenied</Code></Error></DeleteResult>"
+            error = f"<Key>{PREFIX}file</Key><Code>AccessDenied</Code><Message>Access Denied</Message>"
+            stays = f"<DeleteResult><Error>{error}</Error></DeleteResult>"
             return Response(stays) if "DELETE" in self.denied else None
         action = "LIST" if "list-type" in request.args else request.method
         self.actions.append(action)
