@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Literal, Self, cast
+from typing import Any, Generic, Literal, Self, TypeVar, cast
 
 from geraft.app import LogTime
 from geraft.calls.requests import Consistency
@@ -24,11 +24,13 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.replicated import ReplicatedObject
 from geraft.runtime.reports.status import NodeStatus
 
+Object = TypeVar("Object", bound=ReplicatedObject)
+
 BEGAN_AT = 1_800_000_000.0
 """Unix time at which the clock of a MemoryCluster starts."""
 
 
-class MemoryCluster[Object: ReplicatedObject]:
+class MemoryCluster(Generic[Object]):
     """A test double for a cluster, which holds a replicated object in this process. Thread-safe.
 
     Calls behave as in a real cluster. Arguments and answers are converted to bytes and back, values that can't be sent

@@ -172,8 +172,12 @@ def _facts_of_module(module: str) -> Iterator[str]:
     yield from (f"{module}: needs care: import * replaces {name}()" for name in listed if hasattr(builtins, name))
 
 
+def _enum_call(value, names=None, *, module=None, qualname=None, type=None, start=1, boundary=None):
+    """The signature of every enum in Python 3.11, which has recorded the releases. Later Pythons show `*values`."""
+
+
 def _facts_of_class(name: str, kind: type) -> Iterator[str]:
-    yield from _facts_of_call(name, kind)
+    yield from _facts_of_call(name, _enum_call if issubclass(kind, enum.Enum) else kind)
     for base in kind.__mro__[1:-1]:
         if base.__module__ in ("builtins", "sqlite3", "geraft.errors", "geraft.db.errors", "geraft.app"):
             yield f"{name}: is a {base.__name__}"
