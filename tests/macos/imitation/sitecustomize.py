@@ -14,6 +14,7 @@ import _socket
 import builtins
 import errno
 import fcntl
+import importlib
 import io
 import os
 import posix
@@ -217,6 +218,7 @@ def name_system(event: str, arguments: tuple[Any, ...]) -> None:
     import gevent.threadpool
 
     assert ctypes.util and subprocess and urllib.request and gevent.threadpool
+    importlib.import_module("sysconfig").get_config_vars()  # it loads a module that is named after the platform
     sys.platform = "darwin"
     if "IMITATIONS" in os.environ:
         with open(os.environ["IMITATIONS"], "a") as file:
