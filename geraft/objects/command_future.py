@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Any
+from typing import Any, Generic, TypeVar
 from weakref import ref
 
 from geraft.calls.request_writes import RecordedWrite
@@ -15,8 +15,10 @@ from geraft.threads.waiters import Waiter, finish
 
 log = Logger(__name__)
 
+R_co = TypeVar("R_co", covariant=True)
 
-class CommandFuture[R]:
+
+class CommandFuture(Generic[R_co]):
     """The pending result of a command. Returned by `later`.
 
     If the call fails and get() never raises its error, the error is logged. That happens when the future is
@@ -41,7 +43,7 @@ class CommandFuture[R]:
         """Whether get() returns or raises at once."""
         return self._done
 
-    def get(self, timeout_seconds: float | None = None) -> R:
+    def get(self, timeout_seconds: float | None = None) -> R_co:
         """Block until the command is applied, and return its result, or raise the error of the call.
 
         get() never waits beyond the command's own timeout, which is counted from the moment when the command is sent.
@@ -55,7 +57,7 @@ class CommandFuture[R]:
         if self._error is not None:
             _unread.pop(ref(self), None)
             raise self._error.with_traceback(None)  # each caller adds its own frames
-        value: R = self._value
+        value: R_co = self._value
         return value
 
     def wait(self, timeout_seconds: float | None = None) -> bool:

@@ -6,7 +6,7 @@ import inspect
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from geraft.common.signatures import signature_of
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, PartlyApplied, Refused
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+F = TypeVar("F", bound=Callable[..., Any])
 
 LINK = "_geraft_link"
 """Name of the attribute that holds the ClusterLink. Proxies of replicated objects have it; objects with the actual
@@ -26,11 +28,11 @@ Arguments = tuple[Any, ...] | Mapping[str, Any]
 """The arguments of one call: in order, or by name."""
 
 
-class CommandCall[**P, R]:
+class CommandCall(Generic[P, R_co]):
     """A command of an object, such as `bank.deposit`: calling it changes the object on every node."""
 
     @abstractmethod
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Block until the command is applied, and return the result of the method.
 
         Raises the errors of RaftNode.apply and Client.apply: Refused if the method raised it; CommandFailed if it
@@ -45,7 +47,7 @@ class CommandCall[**P, R]:
         """
 
     @abstractmethod
-    def many(self, calls: Iterable[Arguments]) -> list[R]:
+    def many(self, calls: Iterable[Arguments]) -> list[R_co]:
         """Call the command several times in one log entry. Each call is a tuple of arguments or a dict of keyword
         arguments.
 
@@ -57,7 +59,7 @@ class CommandCall[**P, R]:
         """
 
     @abstractmethod
-    def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:
+    def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R_co]:
         """Send the command in the background. Returns a future at once, whose get() blocks until the result is
         there.
 
@@ -70,15 +72,15 @@ class CommandCall[**P, R]:
         """
 
 
-class QueryCall[**P, R]:
+class QueryCall(Generic[P, R_co]):
     """A query of an object, such as `bank.balance`: calling it changes nothing."""
 
     @abstractmethod
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Block until the method has run, and return its result. Raises the errors of RaftNode.read and Client.read."""
 
 
-class Method[**P, R]:
+class Method(Generic[P, R]):
     """A method that the cluster runs.
 
     name: the name that identifies the method in log entries, together with `version`.

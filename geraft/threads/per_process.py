@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Self, SupportsIndex
+from typing import Any, Generic, Self, SupportsIndex, TypeVar
 
 from geraft.threads.native import fork_generation
 from geraft.threads.single_flight import SingleFlight
+
+T = TypeVar("T")
 
 
 class ProcessBound:
@@ -26,7 +28,7 @@ class ProcessBound:
         )
 
 
-class ProcessLocal[T]:
+class ProcessLocal(Generic[T]):
     """Holds one object per process, for all its threads and greenlets. A forked child starts without one."""
 
     def __init__(self) -> None:
@@ -66,7 +68,7 @@ class ProcessLocal[T]:
         self._made = generation, outcome[0]
 
 
-class PerProcess[T]:
+class PerProcess(Generic[T]):
     """Creates an object at its first use in a process. All threads share the object, and a forked child creates its
     own.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from geraft.calls.timeouts import Deadline
 from geraft.watches.changes import WatchPosition
@@ -14,7 +14,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class KeyChange[K, V](NamedTuple):
+class KeyChange(NamedTuple, Generic[K, V]):
     """A changed key with its new value. deleted: whether the key was deleted. If so, `value` is None."""
 
     key: K

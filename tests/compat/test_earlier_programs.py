@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import subprocess
 import sys
+import typing
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from geraft import (
     MakeSnapshot,
     MemoryRepository,
     MemoryStorage,
+    PerProcess,
     RaftApp,
     RaftHost,
     RaftNode,
@@ -28,7 +30,7 @@ from geraft import (
     to_raft_app,
 )
 from geraft.errors import CommandFailed, NodeForked, NothingHappened, Rejected
-from geraft.structures import Structures
+from geraft.structures import Cache, Queue, Structures
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 from geraft.testing.ports import free_addresses
@@ -200,3 +202,8 @@ def test_remedies_for_a_library_that_needs_the_exact_type_of_a_large_value(value
     with pytest.raises(CommandFailed, match="RepresenterError"):  # as on a member of 0.4.0
         raised.export(is_copied=False)
     assert held.export(is_copied=False) == raised.export(is_copied=True) == yaml.safe_dump(value)
+
+
+def test_annotations_of_methods_of_generic_classes_are_resolved() -> None:
+    for method in (Queue.put, Cache.set, PerProcess.get):
+        assert typing.get_type_hints(method)

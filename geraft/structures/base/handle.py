@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Generic, ParamSpec, TypeVar
 
 from geraft.errors import ArgumentRefused, Refused
 from geraft.objects.link import RemoteQuery
 from geraft.structures.base.state import SECONDS_MAX, StructureState, describe_argument
 from geraft.structures.base.wrong_kind import decode_wrong_kind
 
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+Store = TypeVar("Store", bound=StructureState)
 
-class StructureHandle[Store: StructureState]:
+
+class StructureHandle(Generic[Store]):
     """The base class of handles: a reference to one named structure of a store.
 
     A handle has no state of its own and costs nothing to create. The type parameter Store is the class that has the

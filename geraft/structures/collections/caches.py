@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from geraft.common.time_limits import time_limits
 from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused
@@ -28,6 +28,8 @@ from geraft.structures.collections.dict_state import (
     set_time_to_live,
 )
 from geraft.watches.changes import WatchPosition
+
+V = TypeVar("V")
 
 PAGE_KEYS = 10_000
 """Maximum number of keys in an answer of cache_keys(). The limit is high because each answer needs a pass over the
@@ -397,7 +399,7 @@ def _check_sizes(bytes_max: int, sizes: list[int], item_count: int) -> None:
         raise Refused(f"sizes must have a number of 0 or more for each item, not {describe_argument(sizes)}")
 
 
-class Cache[V](StructureHandle[CacheCommands]):
+class Cache(StructureHandle[CacheCommands], Generic[V]):
     """A replicated cache for values that can be computed again. Each method is a single write or read in the cluster,
     even if it handles many keys.
 

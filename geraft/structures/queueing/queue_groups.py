@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from queue import Empty
+from typing import Generic, TypeVar
 
 from geraft.common.logs import Logger
 from geraft.errors import OutcomeUnknown
@@ -16,6 +17,7 @@ from geraft.watches.notifications import notify, wait_for
 
 log = Logger(__name__)
 
+T = TypeVar("T")
 
 LINE_SECONDS = 0.9
 """Timeout above which a call registers as a waiter in the queues.
@@ -24,7 +26,7 @@ Registering costs two writes, but the next message is then assigned to the calle
 """
 
 
-class QueueGroup[T]:
+class QueueGroup(Generic[T]):
     """Several queues that are consumed as if they were one queue.
 
         group = QueueGroup([store.queue("urgent"), store.queue("other")])

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import index
 from queue import Empty, Full
 from types import TracebackType
-from typing import Any, NamedTuple, Self
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.errors import LeaseLost, NothingHappened, OutcomeUnknown
@@ -25,13 +25,15 @@ from geraft.threads.native import monotonic
 from geraft.threads.signal_handlers import ends_process
 from geraft.watches.notifications import wait_for
 
+T = TypeVar("T")
+
 NO_WAIT = 0.0
 """The deadline of a call that does not block."""
 LEASE_SECONDS = 30.0
 """How long after the death of a worker its message is delivered to another one."""
 
 
-class DeadLetter[T](NamedTuple):
+class DeadLetter(NamedTuple, Generic[T]):
     """A message that the queue no longer delivers, because attempts_max deliveries have failed.
 
     number: the message's id, for retry_dead() and bury_dead().
@@ -44,7 +46,7 @@ class DeadLetter[T](NamedTuple):
     why: str
 
 
-class Message[T](LeasedItem):
+class Message(LeasedItem, Generic[T]):
     """A message that this caller has taken. The message is reserved for the caller, and this process keeps renewing the
     reservation (the claim lease) while it lives.
 
@@ -199,7 +201,7 @@ class Message[T](LeasedItem):
             pass  # it is given back when the cluster is back
 
 
-class Queue[T](StructureHandle[ExchangeCommands]):
+class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     """A replicated queue with the interface of queue.Queue. It also has the method take(), which gets a message in such
     a way that it is not lost if the worker dies.
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from math import inf
 from queue import Empty
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from geraft.common.lazy import save_c_handler
 from geraft.common.logs import Logger
@@ -25,6 +25,7 @@ __all__ = ["QueueGroup", "Worker", "ends_process", "retry_delay_seconds"]
 
 log = Logger(__name__)
 
+T = TypeVar("T")
 
 RETRY_SECONDS_MAX = 3600.0
 """The longest delay before a failed message is delivered again."""
@@ -32,7 +33,7 @@ FAREWELL_SECONDS = 300.0
 """How long a stopped worker waits for the cluster in order to acknowledge its processed messages."""
 
 
-class Worker[T]:
+class Worker(Generic[T]):
     """Processes the messages of some queues until it is stopped.
 
         worker = Worker([store.queue("mails", attempts_max=3)], lambda message: send(message.value))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from flask import Flask, current_app, has_app_context
 from werkzeug.local import LocalProxy
@@ -30,8 +30,10 @@ from geraft_flask.site_nodes import has_node, node_of
 if TYPE_CHECKING:
     from geraft.testing.memory import MemoryCluster
 
+Object = TypeVar("Object", bound=ReplicatedObject)
 
-class Geraft[Object: ReplicatedObject]:
+
+class Geraft(Generic[Object]):
     """A replicated object inside a Flask site.
 
         geraft = Geraft(app)                      # dicts, locks, queues ...: geraft.structures

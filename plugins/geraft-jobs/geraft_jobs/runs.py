@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from time import monotonic
-from typing import Protocol
+from typing import Generic, Protocol, TypeVar
 
 from geraft_jobs.records import CANCELLED, CANCELLED_TEXT, Records, Status
 from geraft_jobs.waiting import found_in
+
+R = TypeVar("R")
 
 PAUSE_SECONDS = 5.0
 
@@ -27,7 +29,7 @@ class HasRecords(Protocol):
     def records(self) -> Records: ...
 
 
-class Run[R]:
+class Run(Generic[R]):
     """A handle for one queued call of a task. Another process can get the same handle with `task.run(id)`."""
 
     def __init__(self, tasks: HasRecords, id: str) -> None:

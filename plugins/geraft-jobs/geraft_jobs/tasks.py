@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta, tzinfo
 from functools import update_wrapper
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 
 from geraft import PerProcess
 from geraft.common.signatures import signature_of
@@ -49,7 +49,7 @@ parameter of the same name.
 Duration = float | timedelta
 
 
-class Task[**P, R]:
+class Task(Generic[P, R]):
     """A function that can run in a worker. Tasks.task creates this object.
 
     Calling the object runs the function in the caller. later() queues the call for a worker.
