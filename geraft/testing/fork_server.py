@@ -27,7 +27,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
-from os import fork  # unpatched: gevent's fork would create a hub, which all children would inherit
+from os import close, fork  # unpatched: gevent's would create a hub, and its close of 25.9 waits for that hub
 from pathlib import Path
 from select import select as wait_for_any
 from typing import IO
@@ -307,8 +307,8 @@ def _fork_for(control: socket.socket) -> list[str] | None:
                 os.write(tells_end, b"%d" % code)
             except BrokenPipeError:
                 pass  # the requesting process no longer waits for the exit code
-            os.close(tells_end)
-            os.close(descriptor)
+            close(tells_end)
+            close(descriptor)
         if control.fileno() not in ready:
             continue
         request, descriptors, _, _ = socket.recv_fds(control, REQUEST_BYTES_MAX, 4)
@@ -317,7 +317,7 @@ def _fork_for(control: socket.socket) -> list[str] | None:
         pid = fork()
         if pid == 0:
             for descriptor in (*children, *(tells_end for _, tells_end in children.values())):
-                os.close(descriptor)
+                close(descriptor)
             control.close()
             words, environment, directory, new_session = json.loads(request)
             if new_session:
@@ -326,17 +326,17 @@ def _fork_for(control: socket.socket) -> list[str] | None:
             return list(words)
         children[_open_pidfd(pid)] = pid, descriptors.pop()
         for descriptor in descriptors:
-            os.close(descriptor)
+            close(descriptor)
         control.send(b"%d" % pid)
 
 
 def _set_up_child(program: str, environment: dict[str, str], directory: str, descriptors: list[int]) -> None:
     """Set up this forked child as if the program had just been started, with the descriptors as its standard
     streams."""
-    os.close(descriptors.pop())
+    close(descriptors.pop())
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)
-        os.close(descriptor)
+        close(descriptor)
     os.environ.clear()
     os.environ.update(environment)
     time.tzset()
