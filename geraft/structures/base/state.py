@@ -291,6 +291,7 @@ class StructureState(ReplicatedObject):
         """Delete a structure with all its contents; return whether it existed. A caller that holds the deleted lock,
         message or similar item loses it.
         """
+        hash(name)  # else the error for an unhashable name would name a dict on one node, and a set on another
         self._watched.pop(name, None)
         self._touch(name)
         notify(deletion_topic(name))
