@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import shlex
@@ -16,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
-from geraft import Client, Config, OpenedNode, RaftNode, Refused, SqliteStorage
+from geraft import Client, Config, OpenedNode, RaftApp, RaftNode, Refused, SqliteStorage
 from geraft.cli import main
 from geraft.cli.plugins import CODE
 from geraft.errors import NodeStopped
@@ -177,3 +178,14 @@ def test_generated_stubs_skip_a_dead_node_and_call_a_follower(tmp_path: Path, mo
         assert "10.0.0." not in code
         without_geraft = f"import sys\nsys.modules['geraft'] = None\n{code}"
         assert subprocess.check_output([sys.executable, "-c", without_geraft], text=True, timeout=100) == "green\n"
+
+
+def test_required_methods_of_raft_app_are_listed_with_their_parameters() -> None:
+    page = (ROOT / "docs" / "state-machine.md").read_text()
+    listed = re.findall(r"^\| `(\w+)\((.*?)\)` \|", page, re.MULTILINE)
+    required = [
+        (name, ", ".join(list(inspect.signature(getattr(RaftApp, name)).parameters)[1:]))
+        for name in RaftApp.__abstractmethods__
+    ]
+    assert sorted(listed) == sorted(required)
+    assert len(required) == 7 and "seven required methods" in page

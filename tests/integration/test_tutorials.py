@@ -38,7 +38,8 @@ pytestmark = [
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(__file__).with_name("programs")
-PAGES = sorted(page.stem for page in (ROOT / "docs").glob("*.md") if "```console" in page.read_text())
+DOCS = ROOT / "docs"
+PAGES = sorted(str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md") if "```console" in page.read_text())
 
 PREAMBLE = r"""
 set -m                                   # each server has a process group, as in a terminal
@@ -108,14 +109,14 @@ def steps_of(page: str) -> list[Step]:
 def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) -> None:
     """The site is that of the tutorial on operations, on one machine and with a continuous backup."""
     pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
-    site = (ROOT / "docs" / "tutorial-operations.md").read_text().partition("\n## Grow to three machines")[0]
+    site = (DOCS / "tutorial-operations.md").read_text().partition("\n## Grow to three machines")[0]
     site = site.replace("GERAFT_ROLE=spawn", "GERAFT_ROLE=spawn GERAFT_BACKUP_URL=$PWD/bucket")
     mistake = """
 <!-- run: sleep 1; date '+%F %T.%N' > before; sleep 1; python manage.py dbshell "DELETE FROM wall_note" -->
 <!-- run: until python manage.py geraft db export probe --force --at "$(cat before)" | grep lasted; do sleep 1; done -->
 """
     page = (
-        (ROOT / "docs" / "recovery.md")
+        (DOCS / "recovery.md")
         .read_text()
         .partition("\n## Other accidents")[0]
         .replace('ite3 --at "10 minutes ago"', 'ite3 --at "$(cat before)"')
@@ -125,7 +126,18 @@ def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) ->
     run_page(site + mistake + page + end, tmp_path)
 
 
-PAGES_IN_CI = ("tutorial-django", "tutorial-flask", "tutorial-operations", "tutorial-state-machine")
+PAGES_IN_CI = ("tutorial-django.md", "tutorial-flask.md", "tutorial-operations.md", "tutorial-state-machine.md")
+PACKAGES = {
+    "tutorial-django.md": ["geraft_django"],
+    "tutorial-flask.md": ["geraft_flask"],
+    "tutorial-operations.md": ["geraft_django"],
+    "tutorial-jobs.md": ["geraft_jobs", "celery"],
+}
+"""The optional packages that a page needs."""
+
+
+def test_the_pages_that_ci_must_play_are_found() -> None:
+    assert {*PAGES_IN_CI, *PACKAGES} <= {*PAGES}
 
 
 @pytest.mark.parametrize(
@@ -133,26 +145,24 @@ PAGES_IN_CI = ("tutorial-django", "tutorial-flask", "tutorial-operations", "tuto
     [
         pytest.param(name, marks=() if name in PAGES_IN_CI else pytest.mark.extended)
         for name in PAGES
-        if name != "recovery"
+        if name != "recovery.md"
     ],
 )
 def test_tutorial_commands_print_the_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    framework = "django" if name == "tutorial-operations" else name.removeprefix("tutorial-")
-    if framework in ("flask", "django", "jobs"):
-        pytest.importorskip(f"geraft_{framework}", reason="make .venv/dev installs it")
-    if framework == "jobs":
-        pytest.importorskip("celery", reason="make .venv/dev installs it")
+    for package in PACKAGES.get(name, []):
+        pytest.importorskip(package, reason="make .venv/dev installs it")
+    if "geraft_jobs" in PACKAGES.get(name, []):
         monkeypatch.delenv("GERAFT_PLUGINS_OFF")  # `geraft worker` is the command of a plugin
-    run_page((ROOT / "docs" / f"{name}.md").read_text(), tmp_path)
+    run_page((DOCS / name).read_text(), tmp_path)
 
 
 @pytest.mark.extended
 def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(tmp_path: Path) -> None:
     """The site keeps its notes in a list, so this run also replaces, restores and recovers a structure."""
     pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
-    page = (ROOT / "docs" / "tutorial-operations.md").read_text()
+    page = (DOCS / "tutorial-operations.md").read_text()
     page = re.sub(r"```python\n.*?```", "", page, flags=re.DOTALL)
     page = re.sub(r"```console\n\$ django-admin .*\n```", "", page)
     page = re.sub(r"\$ python manage.py (makemigrations|migrate) .*\n", "", page)

@@ -35,7 +35,6 @@ BOOKINGS = [("book", "ann", 5), ("book", "ann", "five"), ("book", "ann", 1.5)]
 CALLS: dict[str, list[tuple[Any, ...]]] = {
     "README.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
     "docs/feeds.md:Notes": [("write", "a", "text"), ("write", "a", None), ("write", [], "text"), ("remove", [])],
-    "docs/index.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
     "docs/objects.md:Bank": DEPOSITS,
     "docs/objects.md:Seats": [("hold", "a", 5), ("hold", "a", 5), ("hold", "b", "five"), ("hold", "b", float("nan"))],
     "docs/rare-cases.md:Shop": [("order", "tea"), ("order", "coffee"), ("order", None)],

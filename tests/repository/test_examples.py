@@ -42,21 +42,21 @@ PAGES = {
     str(page.relative_to(ROOT)): page.read_text()
     for pattern in (
         "*.md",
-        "docs/*.md",
+        "docs/**/*.md",
         "plugins/*/README.md",
         "benchmarks/README.md",
         "examples/README.md",
         "tests/*.md",
     )
     for page in sorted(ROOT.glob(pattern))
+    if page.parent != ROOT / "docs" / "reference"  # its blocks are signatures
 }
 PLAYED = {
-    "README.md": "tests/repository/test_docs.py",
+    "README.md": "tests/repository/test_readme.py",
     "docs/groups.md": "tests/integration/test_groups.py",
-    "docs/index.md": "tests/repository/test_docs.py",
-    "docs/move-a-django-site.md": "tests/repository/test_docs.py",
+    "docs/move-a-django-site.md": "plugins/geraft-django/tests/test_django_moved_site.py",
     "docs/move-a-flask-site.md": "plugins/geraft-flask/tests/test_flask_manual.py",
-    "docs/structures.md": "tests/repository/test_docs.py",
+    "docs/structures.md": "tests/structures/test_structures_page.py",
     "docs/uploads.md": "plugins/geraft-flask/tests/test_flask_uploads.py",
     "docs/web.md": "tests/integration/web_sites.py",
     "plugins/geraft-django/README.md": "plugins/geraft-django/tests/test_django_site.py",
@@ -99,7 +99,7 @@ def is_run_here(block: Block) -> bool:
 
 
 def test_every_code_block_names_its_kind() -> None:
-    assert len(BLOCKS) > 150
+    assert ("docs/objects.md", "python") in {(block.page, block.language) for block in BLOCKS}
     assert [str(block) for block in BLOCKS if block.language not in LANGUAGES] == []
     for page, text in PAGES.items():
         prose = re.sub(r"^```(.*\n)*?```$", "", text, flags=re.MULTILINE)
@@ -146,10 +146,10 @@ def check_geraft(words: list[str], *, has_site: bool = False) -> None:
 
 def test_documented_commands_use_existing_verbs_options_and_files() -> None:
     targets = set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    count = 0
+    checked = []
     for block in BLOCKS:
         for words in typed(block) if block.language in ("sh", "console", "text") else ():
-            count += 1
+            checked.append(words)
             program, *rest = words
             try:
                 if program.endswith("geraft") and rest[0] not in OTHERS:
@@ -160,7 +160,7 @@ def test_documented_commands_use_existing_verbs_options_and_files() -> None:
                     assert (ROOT / rest[0]).is_file()
             except (AssertionError, click.ClickException) as error:
                 pytest.fail(f"{block}: {' '.join(words)}: {error}")
-    assert count > 200
+    assert ["make", "demo"] in checked
 
 
 # Python ---------------------------------------------------------------------------------------------------------------

@@ -78,3 +78,10 @@ def test_login_survives_the_move_and_ends_with_its_row(tmp_path: Path) -> None:
     run("manage.py", "geraft", "db", "import", "db.sqlite3")
     assert run("manage.py", "shell", "--command", LOG_OUT_EVERYWHERE, SESSION=session) == "200 302"
     wait_until_unused_process_ends(storage_in(tmp_path / "data" / "n1"))
+
+
+def test_guide_has_the_lines_of_the_readme() -> None:
+    readme = (Path(__file__).resolve().parents[3] / "README.md").read_text()
+    blocks = re.findall(r"```python\n.*?```", GUIDE, re.DOTALL)
+    database, _, _, urls = blocks  # the README has the uploads and the cache of a new project
+    assert [block for block in (database, urls) if block not in readme] == []
