@@ -1,6 +1,6 @@
 """Costs by number of values, size of values, and number of nodes.
 
-    python benchmarks/scaling.py [--values 1000,10000,100000,1000000] [--plot docs/growth.svg]
+    python benchmarks/scaling.py [--values 1000,10000,100000,1000000] [--plot docs/about/growth.svg]
 
 First, one node with a key-value store on SQLite with synchronous=FULL gets more and more values of 100 bytes under
 different keys, a thousand at a time. Prints the rate, memory and disk space, the time of a snapshot, and the time from

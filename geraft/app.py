@@ -167,7 +167,7 @@ class RaftApp(AppBase, ABC):
 
     def feature_level_raised(self, level: int) -> None:
         """Receive the cluster's feature level, which is the version of the rules for applying log entries
-        (docs/upgrades.md). The app must use these rules for all later entries. Does nothing by default.
+        (docs/operations/upgrades.md). The app must use these rules for all later entries. Does nothing by default.
 
         The node calls this method on the thread of process_write. When the cluster's feature level rises, the call
         comes between two entries. The node also calls the method after it has installed a snapshot, opened a stored

@@ -262,7 +262,7 @@ class Config:
     """
     feature_level_max: int = _tunable(0, may_be_zero=True)
     """Highest feature level to which this node lets the cluster rise; 0 for the newest one that all members support.
-    Set it to keep a downgrade to an earlier release possible (docs/upgrades.md)."""
+    Set it to keep a downgrade to an earlier release possible (docs/operations/upgrades.md)."""
     session_table_bytes_max: int = _tunable(0, may_be_zero=True)
     """Maximum size of the whole session table. Beyond it the largest sessions lose stored answers. With 0 the limit is
     8 KiB times sessions_max, but at least four times session_answer_bytes_max.

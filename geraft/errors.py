@@ -307,7 +307,7 @@ class ClassEdited(StartRefused):
 
 class GrpcHubTaken(StartRefused):
     """gRPC can work with only one gevent event loop (hub) in a process, and is already bound to another one (see
-    docs/gevent.md)."""
+    docs/toolkit/gevent.md)."""
 
 
 # Errors of stores -----------------------------------------------------------------------------------------------------

@@ -147,8 +147,8 @@ def open(
     the sole member of a cluster, on a loopback address. Other processes find the node through the data directory alone.
     role: the process role. By default, this process runs the node unless another process already does. With "own", this
     process must run the node, or else open() raises StorageLocked. With "attach", this process never runs the node.
-    With "spawn", the node runs in a separate process, which must be able to import `app` (docs/processes.md).
-    backup: the URL or the settings of a continuous backup (docs/backups.md). Pass the same on all machines.
+    With "spawn", the node runs in a separate process, which must be able to import `app` (docs/sites/processes.md).
+    backup: the URL or the settings of a continuous backup (docs/operations/backups.md). Pass the same on all machines.
     timeout_seconds: the time limit for starting the node, or for finding the process that runs it.
 
     The call blocks until it has started the node, or has found the process that runs the node. It does not wait for a

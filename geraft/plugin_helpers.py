@@ -1,4 +1,4 @@
-"""Helpers for the authors of plugins (docs/plugins.md)."""
+"""Helpers for the authors of plugins (docs/toolkit/plugins.md)."""
 
 from __future__ import annotations
 

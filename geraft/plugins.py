@@ -1,4 +1,4 @@
-"""Plugins: extensions from other packages, found through entry points (docs/plugins.md).
+"""Plugins: extensions from other packages, found through entry points (docs/toolkit/plugins.md).
 
 An exception of a plugin is logged, and affects neither nodes nor the command line nor other plugins. A plugin is not
 imported if it is listed in GERAFT_PLUGINS_OFF, or passed to switch_off().

@@ -10,7 +10,7 @@
 The sender is the RaftNode. The other arguments are keyword arguments, and later releases may add some: end your
 signature in **_. Exceptions of receivers are logged. A receiver that blocks gets a queue of its own, and delays neither
 the node nor other receivers. blinker holds receivers weakly, so keep a reference to each. While signals can't be
-delivered to any receiver, the node queues the newest 10,000. docs/signals.md has details.
+delivered to any receiver, the node queues the newest 10,000. docs/toolkit/signals.md has details.
 
 `connect(report, sender=node)` receives the signals of one node only. If `store` is an object from geraft.open, you can
 pass `sender=store.node`, which is an OpenedNode. The receiver then gets `store.node` as its first argument. This also
@@ -183,7 +183,8 @@ hub_stalled = _signal(
     "hub_stalled",
     "A part of the process is blocked. what: str, the blocked part, which is `hub` (the node's event loop), `app`"
     " (your gevent event loop), `interpreter` (a C function holds the GIL) or `process` (suspended or without CPU"
-    " time), see docs/signals.md; seconds: float, the duration so far; stack: str, the stack trace of the blocking"
+    " time), see docs/toolkit/signals.md; seconds: float, the duration so far; stack: str, the stack trace of"
+    " the blocking"
     ' code, "" if unknown.',
 )
 disk_slow = _signal(

@@ -164,8 +164,8 @@ def readiness(
 
     The check reads current data, as a view would. That includes reading from the database files. The process is ready
     if that read succeeds. In addition, all health checks of plugins must pass, and a node that is meant to be a voter
-    must be able to vote (docs/admin.md). Blocks for some seconds at most. The body has no file paths and addresses,
-    because anyone may read it.
+    must be able to vote (docs/operations/monitoring.md). Blocks for some seconds at most. The body has no file paths
+    and addresses, because anyone may read it.
 
     node: the node, or a function that opens it. If that function raises, the node counts as not ready.
     log: a function like Logger.warning, which is called with the full reason if the node is not ready.

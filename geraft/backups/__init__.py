@@ -1,4 +1,4 @@
-"""Internal. Backups below a URL, and the continuous backup that adds the log to them (docs/backups.md).
+"""Internal. Backups below a URL, and the continuous backup that adds the log to them (docs/operations/backups.md).
 
 settings     ContinuousBackup: where a cluster is saved, how often, and for how long
 location     BackupDirectory: the names of the files below a URL

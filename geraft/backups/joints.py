@@ -1,4 +1,5 @@
-"""Stamp: decides whether two parts of a backup, or a backup and a log, may be joined (docs/hazards.md, rule 30).
+"""Stamp: decides whether two parts of a backup, or a backup and a log, may be joined (docs/internals/hazards.md, rule
+30).
 
 A cluster that is reset to older copies of its directories keeps its identity and its generation, and uses indexes and
 terms a second time. So an index and a term do not identify an entry. Together with the entry's time, they do.

@@ -70,7 +70,7 @@ READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, Call
 
 
 class Consistency(IntEnum):
-    """Consistency of a read (docs/consistency.md).
+    """Consistency of a read (docs/concepts/consistency.md).
 
     The values of this enum are the numbers that the network protocol uses (proto/geraft.proto). The exception is
     LEADER, which the protocol sends as a separate flag.

@@ -208,7 +208,8 @@ def backup(
 
 
 def _check_key(place: BackupDirectory, key_file: str) -> None:
-    """Refuse a plain backup beside an encrypted one, unless the place denies the reading (docs/hazards.md, rule 47)."""
+    """Refuse a plain backup beside an encrypted one, unless the place denies the reading (docs/internals/hazards.md,
+    rule 47)."""
     try:
         Claim(place, "", key_file).check_key()
     except TransferDenied as error:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @click.group(cls=VerbGroup)
 def feed() -> None:
-    """Follow applied commands, and manage feeds and their consumers. See docs/feeds.md.
+    """Follow applied commands, and manage feeds and their consumers. See docs/data/feeds.md.
 
     \b
     Example

@@ -65,7 +65,8 @@ def dump(place: Path, first: int, last: int | None, as_json: bool, tables: Path 
     """Print the identity, vote, snapshots and all entries of a log store.
 
     PATH is the data directory of a node, or the store itself. The node must be stopped, as a running one locks its
-    store. An SQLite store can also be read with any SQL tool while the node runs; see docs/storage-formats.md.
+    store. An SQLite store can also be read with any SQL tool while the node runs; see
+    docs/internals/storage-formats.md.
 
     With --json, each command appears as base64 and, if possible, as text. Commands of databases have only a short text.
 

@@ -1,7 +1,7 @@
 """Compares the log of a node with the segments of a continuous backup, for `geraft restore --log`.
 
 Segments hold only committed entries. So a log with another entry at one of their indexes ends in writes that were never
-committed, or belongs to another history (docs/hazards.md, rule 30).
+committed, or belongs to another history (docs/internals/hazards.md, rule 30).
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The commands `manage.py geraft_export_media`, `flask geraft export-media` and `import-media` (docs/uploads.md)."""
+"""The commands `manage.py geraft_export_media`, `flask geraft export-media` and `import-media`
+(docs/sites/uploads.md)."""
 
 from __future__ import annotations
 

@@ -553,7 +553,8 @@ def make_app_and_storage(
 
 
 def _check_is_of_default_app(store: RaftStorage) -> None:
-    """Raise Failed if another app than the key-value store has run on the store (docs/hazards.md, rule 46)."""
+    """Raise Failed if another app than the key-value store has run on the store (docs/internals/hazards.md, rule
+    46)."""
     from geraft.kv import KeyValueApp
     from geraft.storage.app_record import app_record_path, read_app_record
 

@@ -70,7 +70,7 @@ class Client(ClusterMethods, RightsCalls):
 
     exactly_once: also retry writes that may have happened, but apply each of them only once. The client opens a session
     in the replicated state at its first write, and numbers its writes (Raft dissertation 6.3). Off by default, because
-    the number of sessions is limited, and many writes are idempotent: see docs/client.md.
+    the number of sessions is limited, and many writes are idempotent: see docs/toolkit/clients.md.
 
     group: the group to use, if the server processes host several groups. Servers without this group are skipped; if no
     node has it, calls raise UnknownGroup at their time limit.

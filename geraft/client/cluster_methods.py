@@ -308,7 +308,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         it reads from another member, and stays with that member as long as the member answers.
 
         The nodes keep up to Config.feed_log_bytes_max of old log entries for consumers that lag behind. A consumer that
-        lags by more gets a Compacted item, which reports that entries are missing. See Feed and docs/feeds.md.
+        lags by more gets a Compacted item, which reports that entries are missing. See Feed and docs/data/feeds.md.
         """
         return Feed(
             self._feed_source(),

@@ -7,7 +7,7 @@ a copy of its file. The copy has its own state, and the parent's is never used a
 
 Frames, which carry the requests of clients, need no gRPC. A forked child needs it for the backups of a Client, for
 Client.channel, for gRPC services of the user, for servers without frames, and for a node of its own.
-docs/gevent.md documents this.
+docs/toolkit/gevent.md documents this.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The release, and the feature levels of clusters (docs/upgrades.md).
+"""The release, and the feature levels of clusters (docs/operations/upgrades.md).
 
 A cluster has one feature level. It decides which kinds of entries may be appended and how entries are applied, so that
 members of different releases agree. A log entry raises it once every member supports the new level. It never falls.

@@ -1,5 +1,5 @@
 """Checks that a connection or a Raft message comes from a member of this cluster, and not from another cluster or from
-a server that only has a member's id (docs/hazards.md, rule 21).
+a server that only has a member's id (docs/internals/hazards.md, rule 21).
 
 The transport has compared the cluster ids before. An equal cluster id proves little, as it may be a digest of the list
 of members. So two servers compare the births in their configurations. If either has no birth yet, the ids of the

@@ -61,7 +61,7 @@ def compare(raft: RaftState, leader: Leadership, index: int, *, is_complete: boo
     tally.difference = (
         (f"the states of {ids} differ" if agreed is None else f"the state of {ids} differs from the majority's")
         + f" at entry {index}: a command was edited without a new version, or depends on more than the object and its"
-        " arguments (docs/objects.md, When states differ)"
+        " arguments (docs/data/objects.md, When states differ)"
     )
     tally.suspects = differing
     if differing != tally.alarmed_ids and (is_complete or agreed is not None):

@@ -90,7 +90,7 @@ def _has_log_of_lost_only_voter(raft: RaftState) -> bool:
 
     A real only voter starts each new term itself, and so has voted for itself. If our term is later than our last entry
     and we did not vote for ourselves, the term must have come from the leader of a later configuration. See
-    docs/hazards.md, rule 21.
+    docs/internals/hazards.md, rule 21.
     """
     configuration = raft.configuration
     if configuration.voter_ids != {raft.id} or configuration.members[raft.id].store_id == raft.store_id:
@@ -193,7 +193,7 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
         up_to_date = False  # the candidate mistakes us for a lost server, whose votes and entries we lack
     if raft.is_only_voter and may_campaign(raft):
         # The only voter elects itself. If the candidate has a later configuration, our store may be an older copy that
-        # lacks committed entries (docs/hazards.md, rule 21).
+        # lacks committed entries (docs/internals/hazards.md, rule 21).
         up_to_date = False
     if request.pre_vote:
         granted = up_to_date and request.term > raft.term

@@ -1,4 +1,4 @@
-"""How a server with an empty log and a list of members gets into a cluster (docs/hazards.md, rule 21).
+"""How a server with an empty log and a list of members gets into a cluster (docs/internals/hazards.md, rule 21).
 
 The server starts as undecided: it has a store id, but accepts no Raft messages. It queries the listed servers in
 rounds, and `next_move` derives the next action from each round of answers. An answer may be outdated when it arrives.

@@ -54,8 +54,8 @@ CLOCK_SET_US = 1_000
 TERM_STEP_US = 10_000
 """Largest step of the calendar at the first entry of a term, while the wall clocks are behind the calendar.
 
-The time of that entry identifies the term (docs/hazards.md, rules 39 and 48). So it must differ between two leaders
-that have started from the same disk image.
+The time of that entry identifies the term (docs/internals/hazards.md, rules 39 and 48). So it must differ between two
+leaders that have started from the same disk image.
 """
 
 

@@ -43,7 +43,7 @@ class Member(NamedTuple):
 @dataclass(frozen=True)
 class Birth:
     """Identifies one generation of a cluster. A generation begins when the cluster is created, restored or recovered
-    (docs/hazards.md, rule 21).
+    (docs/internals/hazards.md, rule 21).
 
     cluster_id: the cluster id at that time.
     identity: the random identity of the cluster, which a restore or a recovery keeps.

@@ -129,7 +129,7 @@ def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
 
     Return whether a voter was demoted. Once a majority of the other voters has stored the demotion, the lost votes and
     acknowledgements do no harm. That majority holds all entries that were committed earlier, and does not vote for a
-    server that lacks any of them (docs/hazards.md).
+    server that lacks any of them (docs/internals/hazards.md).
     """
     configuration = raft.configuration
     lossy = sorted(raft.peers.with_lost_data & configuration.voter_ids)

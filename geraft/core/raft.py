@@ -173,7 +173,7 @@ class Raft(RaftState):
 
         The only voter of a cluster never follows an outside server, because any later configuration would have been
         appended by that voter itself. The outside server must have been removed, or must lead a rival of this
-        cluster (docs/hazards.md, rule 21).
+        cluster (docs/internals/hazards.md, rule 21).
         """
         if not members or message.sender in members or message.sender == self.leader_id:
             return True

@@ -1,6 +1,6 @@
 """Read leases: a server that holds one answers linearizable reads from its own state, without a message.
 
-docs/hazards.md, rule 33, has the argument. The rules are these:
+docs/internals/hazards.md, rule 33, has the argument. The rules are these:
 
 1. A lease counts from a heartbeat round that a quorum has answered, and ends before WAIT_SECONDS have passed since.
 2. While a lease may run, the leader commits only entries that its holder has acknowledged.

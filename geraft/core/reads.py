@@ -186,7 +186,7 @@ def answer_follower(raft: RaftState, sender: str, sender_store: str, term: int) 
 def has_matched(raft: RaftState, store_id: str) -> bool:
     """Return whether we lead, and the follower with this store has accepted a probe of ours.
 
-    Only then is an index of our log known to mean the same entry in its log (docs/hazards.md, rule 48).
+    Only then is an index of our log known to mean the same entry in its log (docs/internals/hazards.md, rule 48).
     """
     progress = raft.leadership.progress if raft.leadership is not None else {}
     return any(each.match_index and raft.peers.store_ids.get(id) == store_id for id, each in progress.items())

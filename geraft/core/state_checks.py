@@ -149,7 +149,7 @@ def _compare_full(
         tally.difference = (
             f"the states of {' and '.join(sorted(differing))} differ at entry {index}, and no majority has the same"
             " state, so it is unknown which is right: the result of a command depends on more than the log"
-            " (docs/hazards.md)"
+            " (docs/internals/hazards.md)"
         )
         raft.alarm(tally.difference)
 

@@ -1,6 +1,6 @@
 """Decides whether a server may continue with its existing log store, by comparing it with what the other servers
 report. It must not if the store is outdated, is a copy of a running server's store, or conflicts with another cluster
-(docs/hazards.md, rule 21).
+(docs/internals/hazards.md, rule 21).
 
 The server asks its members and the servers in its list. `find_store_problem` is pure, and
 runtime/startup/store_validator.py carries out its result. An answer may be outdated when it arrives. So a store counts
@@ -84,7 +84,7 @@ class Superseded(Conflict):
 
 
 class OtherHistory(Conflict):
-    """The leader lacks entries that this learner has seen committed (docs/hazards.md, rule 39)."""
+    """The leader lacks entries that this learner has seen committed (docs/internals/hazards.md, rule 39)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +147,7 @@ def find_store_problem(
             return OtherHistory(raft.describe_conflict(answer.node_id))
         if reason := _why_superseded(raft, cluster_id, answer, listed.get(raft.id, member.address)):
             found = Superseded(
-                f'{reason}. See "Another node has newer data than the only voter" in docs/troubleshooting.md'
+                f'{reason}. See "Another node has newer data than the only voter" in docs/operations/troubleshooting.md'
             )
         elif reason := _why_outdated(raft, cluster_id, answer):
             if answer.shows_leader:
@@ -248,7 +248,7 @@ def _conflict_with(
         return Conflict(
             f"the cluster was restored or recovered, and {answer.node_id} runs the result. This store is from before,"
             " and may have writes that the result lacks: to join, move this directory away, and keep it."
-            ' See "Only some machines were restored" in docs/troubleshooting.md'
+            ' See "Only some machines were restored" in docs/operations/troubleshooting.md'
         )
     is_other = answer.cluster_id != cluster_id or (ours is not None and theirs not in (None, ours))
     # No other server can be elected beside the only voter. This needs no births.
@@ -260,7 +260,7 @@ def _conflict_with(
         reason = (
             f"this store was restored, but {answer.node_id} runs in a cluster without it. To join that cluster without"
             " the restored data, move this directory away, and start without the restore."
-            ' See "Only some machines were restored" in docs/troubleshooting.md'
+            ' See "Only some machines were restored" in docs/operations/troubleshooting.md'
         )
         member = answer.configuration.members.get(raft.id)
         if answer.cluster_id != cluster_id:
@@ -276,7 +276,7 @@ def conflict_of_clusters(own_name: str, answer: ServerReport) -> str:
         f"the store holds the state of cluster {own_name}, but a member of another cluster,"
         f" {answer.birth.name if answer.birth else answer.cluster_id}, answers at the addresses of the list: correct"
         " the list or the directory. If both clusters are yours, each may have writes that the other lacks:"
-        ' see "A new machine was first started alone" in docs/troubleshooting.md'
+        ' see "A new machine was first started alone" in docs/operations/troubleshooting.md'
     )
 
 
@@ -296,7 +296,7 @@ def conflict_with_original(
             return Conflict(
                 f"node {id!r} of cluster {cluster_id} still runs at {address}, so this store is a copy of its store:"
                 " give this node its own id and an empty directory. To move or clone a node,"
-                ' see "The data directory is a copy of a running node" in docs/troubleshooting.md'
+                ' see "The data directory is a copy of a running node" in docs/operations/troubleshooting.md'
             )
     return None
 

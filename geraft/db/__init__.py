@@ -1,4 +1,4 @@
-"""Replicated SQLite databases with the interface of the standard sqlite3 module (docs/database.md).
+"""Replicated SQLite databases with the interface of the standard sqlite3 module (docs/data/database.md).
 
     store = geraft.open("n1", Structures, members={...})
     connection = geraft.db.connect(store)

@@ -39,11 +39,11 @@ def connect(store: Any, name: str = "default", *, factory: type[Connection] = Co
     store: the result of geraft.open(directory, Structures), or its node.
     name: the name of the database, 1 to 64 ASCII letters, digits, _ or -.
     timeout: how many seconds a transaction waits for its turn to write; 30 by default.
-    consistency: how current reads are (docs/consistency.md). With "linearizable" (the default), a read sees every
-    commit that was acknowledged before the read began. "lease" gives the same guarantee, usually without a network
-    round trip, as long as clocks drift by less than Config.clock_drift_max. With "request", a read sees the commits
-    that were acknowledged before the current web request began (see begin_request). With "stale", a read sees this
-    machine's copy, and contacts no other process. Each read sees the commits of its own process.
+    consistency: how current reads are (docs/concepts/consistency.md). With "linearizable" (the default), a read sees
+    every commit that was acknowledged before the read began. "lease" gives the same guarantee, usually without a
+    network round trip, as long as clocks drift by less than Config.clock_drift_max. With "request", a read sees the
+    commits that were acknowledged before the current web request began (see begin_request). With "stale", a read sees
+    this machine's copy, and contacts no other process. Each read sees the commits of its own process.
     idle_seconds: a transaction is aborted if it runs no statement for this number of seconds; 60 by default, None for
     no limit.
     overlap: with True, a write transaction begins as soon as the previous commit is in the leader's log, before a

@@ -100,7 +100,7 @@ class Connection(SqliteConnection):
     The statement that ends a transaction then sends these database pages to the cluster, and returns once a majority
     has stored them.
 
-    Differences from sqlite3, besides those in docs/database.md:
+    Differences from sqlite3, besides those in docs/data/database.md:
 
     - If a user-defined function raises an exception, that exception is the __cause__ of the OperationalError.
     - The callback of set_trace_callback() does not receive the statements that triggers run.

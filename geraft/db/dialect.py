@@ -1,4 +1,4 @@
-"""The dialects of SQLAlchemy for the URLs sqlite+geraft:// and geraft:// (docs/sqlalchemy.md).
+"""The dialects of SQLAlchemy for the URLs sqlite+geraft:// and geraft:// (docs/sites/sqlalchemy.md).
 
 Their name stays "sqlite", so that SQLite's options of tables, `@compiles` rules and Alembic's batch operations apply.
 """

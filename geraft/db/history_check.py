@@ -1,5 +1,5 @@
 """HistoryCheck: keeps a query from reading this machine's copy of a database if that copy may hold commits which the
-leader's log lacks, for example after the leader was reset to an older disk image (docs/hazards.md, rule 48).
+leader's log lacks, for example after the leader was reset to an older disk image (docs/internals/hazards.md, rule 48).
 """
 
 from __future__ import annotations

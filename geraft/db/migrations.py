@@ -1,4 +1,4 @@
-"""migration_lock: lets one process at a time plan and apply the migrations of a database (docs/hazards.md).
+"""migration_lock: lets one process at a time plan and apply the migrations of a database (docs/internals/hazards.md).
 
 The lock alone is not enough, because its holder may be suspended until another process has it. Two steps close the gap:
 

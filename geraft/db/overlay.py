@@ -20,7 +20,8 @@ OWN_COMMITS_MAX = 8
 
 
 class OwnCommit(NamedTuple):
-    """A commit of this process that the cluster has accepted (docs/hazards.md, "A worker reads its own write").
+    """A commit of this process that the cluster has accepted (docs/internals/hazards.md, "A worker reads its own
+    write").
 
     lineage: that of the page store on which the transaction has run.
     commits: the COMMIT commands that lead from a version of that page store to `head`.

@@ -1,4 +1,4 @@
-"""Read-only local copies of uploads, for code that needs a path (docs/uploads.md#read-a-file-by-its-path).
+"""Read-only local copies of uploads, for code that needs a path (docs/sites/uploads.md#read-a-file-by-its-path).
 
 All processes of one user share a private folder with these entries:
 

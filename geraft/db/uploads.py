@@ -1,4 +1,4 @@
-"""Uploads: files in a replicated database of their own, for the Django and Flask plugins (docs/uploads.md).
+"""Uploads: files in a replicated database of their own, for the Django and Flask plugins (docs/sites/uploads.md).
 
 The database has two tables:
 

@@ -1,4 +1,4 @@
-"""Opens the node that a SQLAlchemy URL names, and decides whether this process may run it (docs/sqlalchemy.md).
+"""Opens the node that a SQLAlchemy URL names, and decides whether this process may run it (docs/sites/sqlalchemy.md).
 
 A node directory does not record the class of its replicated object. A node that is started with the wrong class would
 skip the commands in the log. So this process runs the node in only two cases: the URL names the class, or the cluster

@@ -92,7 +92,7 @@ def _leader(up: Sequence[MemberReport]) -> Iterator[Finding]:
         yield Finding(
             "cluster",
             f"there is no leader, so no write succeeds: {up[0].status['explanation']}",
-            "start enough voters for a majority; if they are lost for good, see docs/recovery.md",
+            "start enough voters for a majority; if they are lost for good, see docs/operations/recovery.md",
         )
         return
     peers = leader.status["peers"]
@@ -174,7 +174,7 @@ def _node(member: MemberReport, committed: int) -> Iterator[Finding]:
         yield Finding(
             member.id,
             f"its log holds {entries:,} entries, which it applies again at each start",
-            "let it create snapshots: docs/state-machine.md",
+            "let it create snapshots: docs/toolkit/state-machine.md",
             serious=False,
         )
 
@@ -201,7 +201,7 @@ def _process(member: MemberReport) -> Iterator[Finding]:
         yield Finding(
             member.id,
             f"its process was blocked {often}, for {status['hub_stalled_seconds']:.0f} s in total",
-            "look into its log, which names the blocking code; see docs/signals.md",
+            "look into its log, which names the blocking code; see docs/toolkit/signals.md",
             serious=False,
         )
     for receiver in status["receivers"]:
@@ -227,14 +227,15 @@ def _releases(up: Sequence[MemberReport]) -> Iterator[Finding]:
         yield Finding(
             "cluster",
             f"its members run different releases of geraft: {mixed} ({levels})",
-            "complete the upgrade: docs/upgrades.md",
+            "complete the upgrade: docs/operations/upgrades.md",
             serious=False,
         )
     elif _is_level_held(up):
         yield Finding(
             "cluster",
             f"it has {levels}",
-            "set feature_level_max=0 there as soon as you need no downgrade to the release before: docs/upgrades.md",
+            "set feature_level_max=0 there as soon as you need no downgrade to the release before:"
+            " docs/operations/upgrades.md",
             serious=False,
         )
 

@@ -121,12 +121,12 @@ def _unready_majority(leader: Mapping[str, Any], nodes: Sequence[Mapping[str, An
     if leader["id"] in unready or 2 * len(unready) >= voters:
         reasons = {node["id"]: node.get("not_ready_reason") for node in nodes}
         details = (f"{id} ({reasons.get(id) or 'it is down, cut off or behind'})" for id in sorted(unready))
-        advice = "see the state of these nodes in geraft status, and their logs (docs/troubleshooting.md)"
+        advice = "see the state of these nodes in geraft status, and their logs (docs/operations/troubleshooting.md)"
         yield Fault("cluster", NOT_READY, f"not ready: {', '.join(details)}", advice)
 
 
 def _failed_trials(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
-    advice = "give all machines access to the same place of the backup, and the same keys (docs/backups.md)"
+    advice = "give all machines access to the same place of the backup, and the same keys (docs/operations/backups.md)"
     for node in nodes:
         if (error := node.get("backup_trial_error")) and node.get("membership") != "removed":
             yield Fault(node["id"], "it can't continue the backup", error, advice)
@@ -137,7 +137,10 @@ def _missing_backups(
 ) -> Iterator[Fault]:
     """Yield the nodes that lack the URL of the site or of other nodes. Without that URL, they make no trial of it."""
     summary = "it does not make the continuous backup"
-    advice = "set the same BACKUP_URL on every machine, and restart all processes that use the node (docs/backups.md)"
+    advice = (
+        "set the same BACKUP_URL on every machine, and restart all processes that use the node"
+        " (docs/operations/backups.md)"
+    )
     makers = [node["id"] for node in nodes if node.get("backup_id", "") not in ("", NO_BACKUP)]
     for node in nodes:
         is_unsaved = node is leader and node["id"] not in makers and not describe_backup(node)
@@ -170,7 +173,9 @@ def _different_apps(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
     """Yield a fault if the declared names differ. The names of classes may differ during the deploy of a new name."""
     declaring = [node for node in nodes if node.get("declared_name")]
     if len({node["declared_name"] for node in declaring}) > 1:
-        advice = "stop each member that has the wrong app, and replace it by a new member (docs/membership.md)"
+        advice = (
+            "stop each member that has the wrong app, and replace it by a new member (docs/operations/membership.md)"
+        )
         yield Fault("cluster", "its members run different apps", describe_apps(declaring), advice)
 
 
@@ -196,8 +201,8 @@ def _absent_machines(
 ) -> Iterator[Fault]:
     """Yield the machines that are no voters, although `listed_ids` or the list of a member names them.
 
-    Beside VOTERS_MIN voters, a list may name learners and removed founders (docs/membership.md). One of two machines
-    may be a learner too, because two voters tolerate no more failures than one.
+    Beside VOTERS_MIN voters, a list may name learners and removed founders (docs/operations/membership.md). One of two
+    machines may be a learner too, because two voters tolerate no more failures than one.
     """
     members = {leader["id"], *(peer["id"] for peer in leader["peers"])}
     learners = {peer["id"] for peer in leader["peers"] if not peer["voter"]}

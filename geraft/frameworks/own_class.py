@@ -1,5 +1,5 @@
 """Marks the data directory of a site that replicates its own class instead of Structures. The mark keeps a process that
-has the site's settings, but not that class, from running the node of the directory (docs/hazards.md).
+has the site's settings, but not that class, from running the node of the directory (docs/internals/hazards.md).
 
 Such a process assumes the class Structures. Its node would skip the commands of any other class, and a later snapshot
 would drop them for good.

@@ -1,6 +1,6 @@
 """Routes for the web pages of plugins on the port of a node: /NAME of a node, /groups/GROUP/NAME of a RaftHost.
 
-docs/plugins.md shows how to write a page.
+docs/toolkit/plugins.md shows how to write a page.
 """
 
 from __future__ import annotations

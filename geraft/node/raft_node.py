@@ -74,8 +74,8 @@ class RaftNode(NodeMethods):
     restarts with a new address registers it with the cluster.
     dial: maps a member's address to the address to connect to instead, for a tunnel or a proxy.
     secret: the secret of the cluster, from `geraft secret`. Connections are encrypted, and only callers with the secret
-    are accepted (docs/security.md). The default is the environment variable GERAFT_SECRET, unless tls is given. Pass ""
-    for no secret.
+    are accepted (docs/operations/security.md). The default is the environment variable GERAFT_SECRET, unless tls is
+    given. Pass "" for no secret.
     tls: an alternative to a secret: the certificate of this node and the authorities that it trusts, as a Tls object or
     as the directory of their files.
     insecure: allow the node to listen without a secret or tls on an address that other machines can reach. These
@@ -180,7 +180,7 @@ class RaftNode(NodeMethods):
         leader.
 
         With `join` and an empty log store, the call blocks until the cluster has added the node. The first start in a
-        process loads the installed plugins (docs/plugins.md).
+        process loads the installed plugins (docs/toolkit/plugins.md).
 
         Raises StorageError if the log store is locked or corrupt, does not belong to this node, or has too new a
         format. Can also raise BootstrapRefused, JoinRefused, AddressInUse, ClassEdited and GrpcHubTaken. After any of

@@ -75,7 +75,7 @@ class ReceiverCheck:
                 log.warning(
                     'the receiver %s of the signal %s is never called: with the role "spawn", only the node\'s own'
                     " process gets that signal. Connect the receiver in a plugin (`geraft new-plugin`), or run work"
-                    " for one process at a time with store.election(NAME).run(work): see docs/signals.md",
+                    " for one process at a time with store.election(NAME).run(work): see docs/toolkit/signals.md",
                     name,
                     signal,
                 )

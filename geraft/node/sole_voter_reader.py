@@ -1,4 +1,5 @@
-"""SoleVoterReader: reads the commit index that the only voter of a cluster shows (docs/hazards.md, rule 43)."""
+"""SoleVoterReader: reads the commit index that the only voter of a cluster shows (docs/internals/hazards.md, rule
+43)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Runs the node of a data directory in a separate process, the node process, if the directory is opened with
-role="spawn" (docs/processes.md).
+role="spawn" (docs/sites/processes.md).
 
 Processes with this role compete for the lock of the store like any others (takeover.py). The winner does not run the
 node: it passes the lock to a new interpreter, and connects to it as a client. So at most one node process exists, or is

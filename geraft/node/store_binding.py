@@ -1,7 +1,7 @@
 """StoreBinding: restricts the clients of a node or an opened directory to the cluster that the store belongs to.
 
-"Identity" in docs/architecture.md explains cluster ids, births, incarnations and store ids. The class Identity is
-not the identity of a cluster: it holds the cluster id, the node id and the store id of one log store.
+"Identity" in docs/internals/architecture.md explains cluster ids, births, incarnations and store ids. The class
+Identity is not the identity of a cluster: it holds the cluster id, the node id and the store id of one log store.
 """
 
 from __future__ import annotations

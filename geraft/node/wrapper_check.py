@@ -28,7 +28,7 @@ def warn_about_wrapper(outer: RaftApp) -> None:
             log.warning(
                 "%s hides the class that it wraps, so the node checks no replay, and an edit of that class can change"
                 " stored data unnoticed. Give the wrapper no attribute `app` of its own, and forward unknown"
-                " attributes with __getattr__ (docs/state-machine.md#wrapping-another-state-machine)",
+                " attributes with __getattr__ (docs/toolkit/state-machine.md#wrapping-another-state-machine)",
                 wrapper.__name__,
             )
             return

@@ -1,4 +1,4 @@
-"""NameGuard: keeps a node from running on the data of a class with another name (docs/hazards.md, rule 41).
+"""NameGuard: keeps a node from running on the data of a class with another name (docs/internals/hazards.md, rule 41).
 
 Each call in the log has the name of its class, and a class skips the calls of other classes. So without the guard, a
 renamed class would begin with an empty state, and its snapshots would replace the log.

@@ -48,7 +48,7 @@ class ReplicatedObject:
     as well. Commands and queries run one at a time, so they need no locks.
 
     A snapshot contains the object's attributes, which may have the same types as the arguments of commands
-    (docs/objects.md). For a format of your own, define `snapshot(self) -> bytes` and
+    (docs/data/objects.md). For a format of your own, define `snapshot(self) -> bytes` and
     `restore(self, snapshot: bytes) -> None`. The node calls restore() on a new object.
 
     Optional methods, called on every node:
@@ -103,10 +103,11 @@ class ReplicatedObject:
     state_check_entries=0 turns the checks off.
 
     Edits of the class: After a crash, a node replays the entries since its last snapshot. It raises ClassEdited if a
-    replayed command has a different result or error than when it first ran (docs/objects.md). The comparison ignores
-    the text of error messages. For a small object, the node also compares the attributes and the declared variables
-    after each batch of entries. It does so only while that check takes at most 0.5% of the node's time. Attributes and
-    variables that were added or removed are ignored, and so are all attributes of a class with its own snapshot().
+    replayed command has a different result or error than when it first ran (docs/data/objects.md). The comparison
+    ignores the text of error messages. For a small object, the node also compares the attributes and the declared
+    variables after each batch of entries. It does so only while that check takes at most 0.5% of the node's time.
+    Attributes and variables that were added or removed are ignored, and so are all attributes of a class with its own
+    snapshot().
 
     Extra snapshots: A node makes a snapshot when it stops, so that it need not replay old commands after you have
     edited the class. It also makes an idle snapshot when no command of the class has run for two seconds. If the state

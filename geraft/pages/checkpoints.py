@@ -1,4 +1,4 @@
-"""Checkpoints: lets a node with full snapshots start without reading all its data (docs/hazards.md, rule 49).
+"""Checkpoints: lets a node with full snapshots start without reading all its data (docs/internals/hazards.md, rule 49).
 
 A full snapshot is due only when the log has grown by its size. So a start from it reads the snapshot, all pages, and a
 log of up to that size. A checkpoint holds the structures and the roots of the synced page stores, and is made often.

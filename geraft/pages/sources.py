@@ -1,5 +1,5 @@
 """Source: the trailer of a reply about a database's version. It identifies the answering node, that node's last term
-and the commit, so that a reader can detect local files from a diverged log (docs/hazards.md, rule 48).
+and the commit, so that a reader can detect local files from a diverged log (docs/internals/hazards.md, rule 48).
 
 A running process of 0.5.0 may import this module, so it uses only names that 0.5.0 has.
 """

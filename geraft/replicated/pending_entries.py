@@ -1,5 +1,5 @@
 """PendingEntries: the newest log entries, which may be committed but not yet applied. A lease read need not wait for
-them if the app finds that they can't change its answer (docs/hazards.md, rule 33)."""
+them if the app finds that they can't change its answer (docs/internals/hazards.md, rule 33)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """The commit record (log.db.commit): a file with which a node detects that a leader or its own log has lost committed
 entries. It names the last entry that the node has seen committed and has stored durably.
 
-The record only serves as evidence against a leader or a log that lacks this entry (docs/hazards.md, rules 39 and 40).
-An outdated or missing record is never wrong, but proves less. So the file is not synced, and its errors are ignored.
+The record only serves as evidence against a leader or a log that lacks this entry (docs/internals/hazards.md, rules 39
+and 40). An outdated or missing record is never wrong, but proves less. So the file is not synced, and its errors are
+ignored.
 """
 
 from __future__ import annotations

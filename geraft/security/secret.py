@@ -1,4 +1,4 @@
-"""The secret of a cluster, from which each process derives its TLS credentials (docs/security.md)."""
+"""The secret of a cluster, from which each process derives its TLS credentials (docs/operations/security.md)."""
 
 from __future__ import annotations
 

@@ -194,9 +194,9 @@ class Tls:
     `token` in place of certificate and key. The files are watched: valid changes take effect within seconds, and
     invalid ones are logged and ignored.
 
-    plain: treatment of connections without TLS while a running cluster changes to TLS (docs/security.md). "refuse"
-    rejects them; "accept" accepts them from everybody and allows every call; "dial" does the same, and also connects to
-    other nodes without TLS.
+    plain: treatment of connections without TLS while a running cluster changes to TLS (docs/operations/security.md).
+    "refuse" rejects them; "accept" accepts them from everybody and allows every call; "dial" does the same, and also
+    connects to other nodes without TLS.
 
     Raises ConfigError, which names the file.
 

@@ -23,7 +23,7 @@ light_calls     detects costly calls, which the leader executes first
 snapshots       copies of the database file, and their installation
 hashes          state hashes, by which nodes find out whether their databases differ
 
-docs/sql.md is the user's manual.
+docs/data/sql.md is the user's manual.
 """
 
 TYPE_CHECKING = False  # as in typing, whose import takes longer than that of this package

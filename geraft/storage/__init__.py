@@ -1,5 +1,5 @@
 """Log stores, which hold a node's Raft log, vote and identity, and all that a custom log store needs
-(docs/own-store.md).
+(docs/toolkit/log-stores.md).
 
 base.py            RaftStorage, the interface of all stores
 codec.py           the values of that interface as bytes, for stores outside geraft

@@ -81,5 +81,5 @@ class SupersededMark(NewcomerMark):
             raise BootstrapRefused(
                 f"an earlier start found that another node has newer data than this store, as {self._path} records:"
                 " move this directory away, and keep it."
-                ' See "Another node has newer data than the only voter" in docs/troubleshooting.md'
+                ' See "Another node has newer data than the only voter" in docs/operations/troubleshooting.md'
             )

@@ -1,4 +1,5 @@
-"""Whether a WAL belongs to the file of a SqliteStorage (docs/hazards.md, rule 40). SQLite would apply any WAL.
+"""Whether a WAL belongs to the file of a SqliteStorage (docs/internals/hazards.md, rule 40). SQLite would apply any
+WAL.
 
 A WAL continues the file if it names the file's tag (copy_tags.py), and has the file's last write (write_numbers.py) or
 the one after it. A SQL tool stores neither tags nor numbers, and a crash can tear the file. So if this evidence is

@@ -5,7 +5,7 @@
     bank.deposit("ann", 500)
     cluster.pass_time(60)
 
-See docs/testing.md.
+See docs/toolkit/testing.md.
 """
 
 from __future__ import annotations

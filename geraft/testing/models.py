@@ -1,7 +1,7 @@
 """Models for geraft.testing.linearizability: registers, key-value stores, locks, queues and others.
 
 Each input class is an operation, and its docstring describes the answer. To write a model of your own, see
-linearizability.Model and docs/testing.md.
+linearizability.Model and docs/toolkit/testing.md.
 """
 
 from __future__ import annotations

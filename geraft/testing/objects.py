@@ -69,7 +69,7 @@ def record(factory: Callable[[], Object], story: Callable[[Object], object]) -> 
         calls = record(Bank, story)
         assert_deterministic(Bank, calls.commands, queries=calls.queries)
 
-    See docs/testing.md.
+    See docs/toolkit/testing.md.
     """
     recorder = _Recorder(factory)
     kind: Any = recorder.app.kind

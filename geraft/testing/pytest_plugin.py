@@ -2,8 +2,8 @@
 patient_limits (for slow machines).
 
 pytest loads this module in every run where geraft is installed. So the module defers its imports until a test requests
-a fixture, by which time each conftest.py has done its monkey-patching and other early setup. docs/testing.md shows how
-to use the fixtures.
+a fixture, by which time each conftest.py has done its monkey-patching and other early setup. docs/toolkit/testing.md
+shows how to use the fixtures.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ hypothesis).
         def make_storage(self, directory):
             return MyStorage(directory / "log")
 
-See docs/own-store.md.
+See docs/toolkit/log-stores.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Greenlets that do not continue in a forked child, just as native threads do not (docs/hazards.md, rule 32).
+"""Greenlets that do not continue in a forked child, just as native threads do not (docs/internals/hazards.md, rule 32).
 
 A fork copies all greenlets of the forking thread, and the child's hub would resume them. A copy of a node's greenlet
 would then apply entries a second time, and write or delete the parent's files.

@@ -1,5 +1,5 @@
 """Makes it safe to import a large part of geraft, such as the client or the node, only at its first use: a fork, Ctrl-C
-or an upgrade of the package must not break the import (docs/architecture.md#what-a-process-imports).
+or an upgrade of the package must not break the import (docs/internals/architecture.md#what-a-process-imports).
 
 A module that postpones such an import imports this one at its top, which does everything that can't wait:
 

@@ -138,7 +138,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The process of {{ $labels.node }} stands still again and again"
-          description: "Its log has the stack of who held it. docs/signals.md explains what can be held."
+          description: "Its log has the stack of who held it. docs/toolkit/signals.md explains what can be held."
       - alert: GeraftSnapshotsFailing
         expr: geraft_snapshots_failing == 1
         for: 10m

@@ -68,7 +68,7 @@ def rows_of_levels(file_name: str) -> list[str]:
 
 
 def test_guide_to_upgrades_names_the_release_of_each_feature_level() -> None:
-    rows = [row.split(" | ")[:2] for row in rows_of_levels("upgrades.md")]
+    rows = [row.split(" | ")[:2] for row in rows_of_levels("operations/upgrades.md")]
     assert rows == [[f"| {level.number}", level.release] for level in versions.FEATURE_LEVELS]
 
 

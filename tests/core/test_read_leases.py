@@ -1,4 +1,4 @@
-"""Read leases (docs/hazards.md, rule 33), one rule at a time. Server 1 is the one under test."""
+"""Read leases (docs/internals/hazards.md, rule 33), one rule at a time. Server 1 is the one under test."""
 
 from __future__ import annotations
 

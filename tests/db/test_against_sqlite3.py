@@ -5,8 +5,8 @@ steps. `make prove` runs this file as a program, with more examples.
 
 Allowed differences
 -------------------
-Each is a row of "Differences from sqlite3" in docs/database.md. `Reference` imitates the first two on `sqlite3`, so
-that all results are still compared.
+Each is a row of "Differences from sqlite3" in docs/data/database.md. `Reference` imitates the first two on `sqlite3`,
+so that all results are still compared.
 
 - open results: Outside a transaction, an unfinished result does not keep later statements at its version, and does not
   see their changes. Once it is buffered, it holds no lock on an attached file.

@@ -1,4 +1,4 @@
-"""Ledger: a plain replicated object as docs/objects.md describes it; and the generators for its commands."""
+"""Ledger: a plain replicated object as docs/data/objects.md describes it; and the generators for its commands."""
 
 from __future__ import annotations
 

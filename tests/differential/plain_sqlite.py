@@ -1,4 +1,4 @@
-"""PlainDatabase: sqlite3 without geraft, as one more replica; and the refusals that docs/sql.md lists."""
+"""PlainDatabase: sqlite3 without geraft, as one more replica; and the refusals that docs/data/sql.md lists."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ LISTED_REFUSALS = {
     "`total_changes()`": r"\btotal_changes\(",
     "9223372036854775807": r"\b9223372036854775807\b",
 }
-"""By words of docs/sql.md: the pattern of the generated calls that geraft may refuse although sqlite3 runs them."""
+"""By words of docs/data/sql.md: the pattern of the generated calls that geraft may refuse although sqlite3 runs
+them."""
 SHADOW_TABLE = re.compile(r"(search\d|boxes)_")
 
 
@@ -41,12 +42,12 @@ class SqlCall(NamedTuple):
 
 
 def is_listed(call: SqlCall) -> bool:
-    """Return whether docs/sql.md says that this call is refused."""
+    """Return whether docs/data/sql.md says that this call is refused."""
     return any(re.search(pattern, call.text, re.DOTALL) for pattern in LISTED_REFUSALS.values())
 
 
 def is_listed_error(call: SqlCall, error: Exception) -> bool:
-    """Return whether this is the error that docs/sql.md lists for text that is not UTF-8 beside 'now'."""
+    """Return whether this is the error that docs/data/sql.md lists for text that is not UTF-8 beside 'now'."""
     values = repr([parameters for _, parameters in call.statements])
     is_of_function = repr(error) == "OperationalError('user-defined function raised exception')"
     return is_of_function and "'now'" in call.text and "\\xff" in values
@@ -84,7 +85,7 @@ class PlainDatabase:
         return results
 
     def depends_on_triggers(self, call: SqlCall) -> bool:
-        """Return whether SQLite's result of the call differs with a trigger on its table (docs/sql.md)."""
+        """Return whether SQLite's result of the call differs with a trigger on its table (docs/data/sql.md)."""
         if re.search(r"REPLACE INTO parents [^;]*SELECT [^;]*FROM children", call.text):
             return True
         with suppress(sqlite3.Error):

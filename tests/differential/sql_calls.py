@@ -194,7 +194,7 @@ class SqlCalls:
         return self._shape.choice((f"id = {id}", near, near, f"n = {id} % 8", f"id > {ROWS} OR id = {id}"))
 
     def _at(self) -> str | None:
-        may_be_now = self._reference.level >= LIKE_SQLITE_LEVEL and self._random.random() < 0.02  # see docs/sql.md
+        may_be_now = self._reference.level >= LIKE_SQLITE_LEVEL and self._random.random() < 0.02  # see docs/data/sql.md
         return "Now" if may_be_now else self._random.choice((None, "2027-01-15", "2026-12-31 23:59:59", "never"))
 
     def _returning(self) -> str:

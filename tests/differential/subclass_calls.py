@@ -1,4 +1,4 @@
-"""Shop: a subclass of Structures as docs/structures.md describes it; and the generators for its commands."""
+"""Shop: a subclass of Structures as docs/data/structures.md describes it; and the generators for its commands."""
 
 from __future__ import annotations
 

@@ -131,6 +131,6 @@ def test_a_log_has_rising_levels_all_checks_and_a_clock_that_is_set_back() -> No
 
 
 def test_the_docs_list_each_refusal_that_the_comparison_with_sqlite3_accepts() -> None:
-    section = re.search(r"### What is refused\n(.*?)\n#", (ROOT / "docs/sql.md").read_text(), re.DOTALL)
+    section = re.search(r"### What is refused\n(.*?)\n#", (ROOT / "docs/data/sql.md").read_text(), re.DOTALL)
     assert section is not None
     assert [words for words in LISTED_REFUSALS if words not in section[1]] == []

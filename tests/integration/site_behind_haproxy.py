@@ -107,7 +107,7 @@ def story(site: Site) -> None:
         assert ask(site.web_address("n3"), "GET", "/machine") == (200, b"n3")
     expect_requests_on(*IDS)
 
-    drain, resume = re.findall(r'echo "(set server .*?)"', (ROOT / "docs/deploys.md").read_text())
+    drain, resume = re.findall(r'echo "(set server .*?)"', (ROOT / "docs/operations/deploys.md").read_text())
     command(drain)
     expect_requests_on("n2", "n3")
     command(resume)

@@ -187,7 +187,9 @@ def test_docker_image_context_contains_all_sources() -> None:
 
 @pytest.mark.linux
 def test_manual_installs_no_executable_file(tmp_path: Path) -> None:
-    commands = re.findall(r"^install .*deploy/.*$", (DEPLOY.parent / "docs/deployment.md").read_text(), re.MULTILINE)
+    commands = re.findall(
+        r"^install .*deploy/.*$", (DEPLOY.parent / "docs/operations/containers.md").read_text(), re.MULTILINE
+    )
     (tmp_path / "etc/systemd/system").mkdir(parents=True)
     for *words, target in map(shlex.split, commands):
         subprocess.run([*words, tmp_path / target.lstrip("/")], cwd=DEPLOY.parent, check=True)

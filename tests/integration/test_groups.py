@@ -237,7 +237,7 @@ def test_membership_changes_of_one_group_leave_the_others_unchanged(tmp_path: Pa
 
 @pytest.mark.extended
 def test_documented_program_for_groups_works(tmp_path: Path) -> None:
-    (code,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "groups.md").read_text(), re.DOTALL)
+    (code,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "toolkit/experimental.md").read_text(), re.DOTALL)
     program = tmp_path / "program.py"
     program.write_text(code)
     members = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))

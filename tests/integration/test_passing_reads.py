@@ -1,4 +1,5 @@
-"""Lease reads of a follower that has pending entries, on each way into its node (docs/hazards.md, rule 33)."""
+"""Lease reads of a follower that has pending entries, on each way into its node (docs/internals/hazards.md, rule
+33)."""
 
 from __future__ import annotations
 

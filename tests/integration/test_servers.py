@@ -1,4 +1,4 @@
-"""The table "Web servers" of docs/web.md, line by line on the real servers."""
+"""The table "Web servers" of docs/sites/web-servers.md, line by line on the real servers."""
 
 from __future__ import annotations
 

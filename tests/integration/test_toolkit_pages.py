@@ -1,4 +1,5 @@
-"""The app of docs/state-machine.md, the plugins of docs/plugins.md and the gRPC client of docs/client.md."""
+"""The app of docs/toolkit/state-machine.md, the plugins of docs/toolkit/plugins.md and the gRPC client of
+docs/toolkit/clients.md."""
 
 from __future__ import annotations
 
@@ -38,7 +39,10 @@ def example(page: str, mark: str) -> str:
 @pytest.mark.parametrize(("name", "fold_count"), [("Stock", 2), ("CopiedStock", 0)])
 def test_snapshots_of_the_app_reach_a_new_member(tmp_path: Path, name: str, fold_count: int) -> None:
     names: dict[str, Any] = {}
-    exec(example("state-machine.md", "class Stock") + example("state-machine.md", "class CopiedStock"), names)
+    exec(
+        example("toolkit/state-machine.md", "class Stock") + example("toolkit/state-machine.md", "class CopiedStock"),
+        names,
+    )
     first, second = free_addresses(2)
     app = names[name]()
     app.fold_snapshot = Mock(wraps=app.fold_snapshot)
@@ -57,7 +61,7 @@ def test_snapshots_of_the_app_reach_a_new_member(tmp_path: Path, name: str, fold
             assert joining.list_snapshots() == [index]
 
 
-@pytest.mark.parametrize("code", [CODE, example("plugins.md", "def watch")], ids=["generated", "documented"])
+@pytest.mark.parametrize("code", [CODE, example("toolkit/plugins.md", "def watch")], ids=["generated", "documented"])
 @pytest.mark.parametrize(("sender", "thread_count"), [(RaftNode, 1), (OpenedNode, 0)])
 def test_alarm_acts_only_in_the_process_of_the_node(code: str, sender: type, thread_count: int) -> None:
     names: dict[str, Any] = {}
@@ -75,7 +79,7 @@ def test_plugin_page_checks_access_and_reports_a_stopped_node(
     access_role: str, error: Exception | None, status: str
 ) -> None:
     names: dict[str, Any] = {}
-    exec(example("plugins.md", "def page"), names)
+    exec(example("toolkit/plugins.md", "def page"), names)
     start_response = Mock()
     names["page"](Mock(status=Mock(side_effect=error)))({"geraft.role": access_role}, start_response)
     assert [call.args[0] for call in start_response.call_args_list] == [status]
@@ -111,7 +115,7 @@ def test_plugin_acts_once_for_a_node_also_after_a_takeover(tmp_path: Path, optio
     address, web_address = free_addresses(2)
     files = {
         "shop.py": SITE.format(address=address, options=options),
-        "snapshot_journal.py": example("plugins.md", "# snapshot_journal.py"),
+        "snapshot_journal.py": example("toolkit/plugins.md", "# snapshot_journal.py"),
         "witness.py": WITNESS,
         "journal-1.dist-info/METADATA": "Name: journal\nVersion: 1\n",
         "journal-1.dist-info/entry_points.txt": "[geraft.plugins]\na = snapshot_journal:connect\nb = witness:connect\n",
@@ -160,11 +164,11 @@ def test_generated_stubs_skip_a_dead_node_and_call_a_follower(tmp_path: Path, mo
     monkeypatch.chdir(tmp_path)
     (tmp_path / "proto").symlink_to(ROOT / "proto")
     secret = CliRunner().invoke(main, ["secret"]).stdout.strip()
-    generate, issue = map(shlex.split, example("client.md", "grpc_tools").splitlines())
+    generate, issue = map(shlex.split, example("toolkit/clients.md", "grpc_tools").splitlines())
     subprocess.run([sys.executable, *generate[1:]], check=True, timeout=60)
     assert CliRunner().invoke(main, issue[1:], env={"GERAFT_SECRET": secret}).exit_code == 0
 
-    code = example("client.md", "# shop.py")
+    code = example("toolkit/clients.md", "# shop.py")
     (write,) = re.findall(r"^call.*mutation=True.*$", code, re.MULTILINE)
     # If the repeated put were applied again, its reply would report that the key had a value.
     code = code.replace(write, f"assert {write} == {write}")
@@ -181,7 +185,7 @@ def test_generated_stubs_skip_a_dead_node_and_call_a_follower(tmp_path: Path, mo
 
 
 def test_required_methods_of_raft_app_are_listed_with_their_parameters() -> None:
-    page = (ROOT / "docs" / "state-machine.md").read_text()
+    page = (ROOT / "docs" / "toolkit/state-machine.md").read_text()
     listed = re.findall(r"^\| `(\w+)\((.*?)\)` \|", page, re.MULTILINE)
     required = [
         (name, ", ".join(list(inspect.signature(getattr(RaftApp, name)).parameters)[1:]))

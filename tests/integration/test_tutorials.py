@@ -109,14 +109,14 @@ def steps_of(page: str) -> list[Step]:
 def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) -> None:
     """The site is that of the tutorial on operations, on one machine and with a continuous backup."""
     pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
-    site = (DOCS / "tutorial-operations.md").read_text().partition("\n## Grow to three machines")[0]
+    site = (DOCS / "operations/practice.md").read_text().partition("\n## Grow to three machines")[0]
     site = site.replace("GERAFT_ROLE=spawn", "GERAFT_ROLE=spawn GERAFT_BACKUP_URL=$PWD/bucket")
     mistake = """
 <!-- run: sleep 1; date '+%F %T.%N' > before; sleep 1; python manage.py dbshell "DELETE FROM wall_note" -->
 <!-- run: until python manage.py geraft db export probe --force --at "$(cat before)" | grep lasted; do sleep 1; done -->
 """
     page = (
-        (DOCS / "recovery.md")
+        (DOCS / "operations/recovery.md")
         .read_text()
         .partition("\n## Other accidents")[0]
         .replace('ite3 --at "10 minutes ago"', 'ite3 --at "$(cat before)"')
@@ -126,11 +126,11 @@ def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) ->
     run_page(site + mistake + page + end, tmp_path)
 
 
-PAGES_IN_CI = ("tutorial-django.md", "tutorial-flask.md", "tutorial-operations.md", "tutorial-state-machine.md")
+PAGES_IN_CI = ("start/django.md", "start/flask.md", "operations/practice.md", "start/state-machine.md")
 PACKAGES = {
-    "tutorial-django.md": ["geraft_django"],
-    "tutorial-flask.md": ["geraft_flask"],
-    "tutorial-operations.md": ["geraft_django"],
+    "start/django.md": ["geraft_django"],
+    "start/flask.md": ["geraft_flask"],
+    "operations/practice.md": ["geraft_django"],
     "tutorial-jobs.md": ["geraft_jobs", "celery"],
 }
 """The optional packages that a page needs."""
@@ -145,7 +145,7 @@ def test_the_pages_that_ci_must_play_are_found() -> None:
     [
         pytest.param(name, marks=() if name in PAGES_IN_CI else pytest.mark.extended)
         for name in PAGES
-        if name != "recovery.md"
+        if name != "operations/recovery.md"
     ],
 )
 def test_tutorial_commands_print_the_documented_output(
@@ -162,7 +162,7 @@ def test_tutorial_commands_print_the_documented_output(
 def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(tmp_path: Path) -> None:
     """The site keeps its notes in a list, so this run also replaces, restores and recovers a structure."""
     pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
-    page = (DOCS / "tutorial-operations.md").read_text()
+    page = (DOCS / "operations/practice.md").read_text()
     page = re.sub(r"```python\n.*?```", "", page, flags=re.DOTALL)
     page = re.sub(r"```console\n\$ django-admin .*\n```", "", page)
     page = re.sub(r"\$ python manage.py (makemigrations|migrate) .*\n", "", page)

@@ -1,4 +1,5 @@
-"""The sites of docs/web.md and docs/state-machine.md on real servers: gunicorn, Django, forks and reloaders."""
+"""The sites of docs/sites/web-servers.md and docs/toolkit/state-machine.md on real servers: gunicorn, Django, forks and
+reloaders."""
 
 from __future__ import annotations
 

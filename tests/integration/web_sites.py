@@ -1,4 +1,5 @@
-"""The sites of docs/web.md and docs/state-machine.md as files, servers that run them, and requests to those."""
+"""The sites of docs/sites/web-servers.md and docs/toolkit/state-machine.md as files, servers that run them, and
+requests to those."""
 
 from __future__ import annotations
 
@@ -24,11 +25,11 @@ SETTINGS = {"DJANGO_SETTINGS_MODULE": "shop_settings"}
 def write_files_of_the_page(directory: Path) -> str:
     """Write the example sites as files, with a free address for the node. Returns that address.
 
-    They are in docs/web.md, and in the section on web servers of docs/state-machine.md.
+    They are in docs/sites/web-servers.md, and in the section on web servers of docs/toolkit/state-machine.md.
     """
     (address,) = free_addresses(1)
-    page = (ROOT / "docs" / "web.md").read_text()
-    sections = (ROOT / "docs" / "state-machine.md").read_text().split("\n## ")
+    page = (ROOT / "docs" / "sites/web-servers.md").read_text()
+    sections = (ROOT / "docs" / "toolkit/state-machine.md").read_text().split("\n## ")
     (section,) = [text for text in sections if text.startswith("Run a node in a web server\n")]
     for code in re.findall(r"```python\n(.*?)```", page + section, re.DOTALL):
         name = re.match(r"# (\w+\.py)\n", code)

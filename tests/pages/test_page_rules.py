@@ -1,4 +1,4 @@
-"""The rules of safety for databases (docs/hazards.md). page_mutations.py breaks each of them."""
+"""The rules of safety for databases (docs/internals/hazards.md). page_mutations.py breaks each of them."""
 
 from __future__ import annotations
 

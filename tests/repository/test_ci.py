@@ -43,7 +43,9 @@ def test_skip_of_a_required_test_fails_only_in_ci(variable: str, summary: str, t
 
 
 def test_ci_runs_the_tests_of_the_safety_rules() -> None:
-    named = set(re.findall(r"`(tests/[\w/]+/test_\w+\.py(?:::\w+)?)`", (ROOT / "docs" / "hazards.md").read_text()))
+    named = set(
+        re.findall(r"`(tests/[\w/]+/test_\w+\.py(?:::\w+)?)`", (ROOT / "docs" / "internals/hazards.md").read_text())
+    )
     numbered = {str(path) for path in ROOT.glob("tests/*/test_*.py") if "\ndef test_rule_" in path.read_text()}
     assert len(named) > 40 and len(numbered) > 10
     in_ci = collect("not (extended or long)", {test.partition("::")[0] for test in named})

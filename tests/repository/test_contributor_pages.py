@@ -20,7 +20,7 @@ def test_every_test_that_the_table_of_the_original_names_exists() -> None:
 
 
 def test_every_place_in_the_table_of_the_architecture_exists() -> None:
-    table = (DOCS / "architecture.md").read_text().partition("## Where is what")[2].partition("\n## ")[0]
+    table = (DOCS / "internals/architecture.md").read_text().partition("## Where is what")[2].partition("\n## ")[0]
     places = re.findall(r"`([\w/-]+\.(?:py|proto))`(?:, `(\w+)`)?", table)
     assert len(places) > 40
     for name, symbol in places:
@@ -29,7 +29,7 @@ def test_every_place_in_the_table_of_the_architecture_exists() -> None:
 
 
 def test_every_function_in_the_life_of_a_write_exists() -> None:
-    section = (DOCS / "architecture.md").read_text().partition("## Life of a write")[2].partition("\n## ")[0]
+    section = (DOCS / "internals/architecture.md").read_text().partition("## Life of a write")[2].partition("\n## ")[0]
     places = re.findall(r"`([\w/]+)\.py`, `([\w.]+)`", section)
     assert len(places) == 12
     for path, name in places:
@@ -48,7 +48,7 @@ def named_so(start: str) -> set[str]:
 
 
 def test_every_rule_of_safety_stands_in_the_hazards_with_tests_that_exist() -> None:
-    page = (DOCS / "hazards.md").read_text()
+    page = (DOCS / "internals/hazards.md").read_text()
     rules = re.findall(r"^\| (\d+) \|.*\| ([^|]+) \|$", page, re.MULTILINE)
     assert [int(number) for number, _ in rules] == list(range(1, 52))
     numbered = {int(name.split("_")[2]) for name in named_so(r"test_rule_\d")}

@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from manual_pages import anchors_of
 
 from geraft import signals
 
@@ -51,7 +52,7 @@ def test_lines_are_wrapped(page: Path) -> None:
 
 
 def test_each_experimental_feature_is_marked_where_it_is_described() -> None:
-    promises = DOCS / "compatibility.md"
+    promises = DOCS / "about/compatibility.md"
     section = promises.read_text().partition("## Stable and experimental features\n")[2]
     links = re.findall(r"^- .*?\]\(([\w./-]+\.md)", section.partition("\n## ")[0], re.MULTILINE)
     listed = {(promises.parent / link).resolve() for link in links}
@@ -63,12 +64,6 @@ def test_drawings_equal_their_descriptions(tmp_path: Path) -> None:
     subprocess.run([sys.executable, ROOT / "tools" / "draw_figures", tmp_path], check=True)
     drawn = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert drawn == {path.name: path.read_text() for path in (DOCS / "figures").iterdir()}
-
-
-@cache
-def anchors_of(page: Path) -> set[str]:
-    titles = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
 @cache

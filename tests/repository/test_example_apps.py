@@ -20,12 +20,12 @@ NO_DEPOSITS = ["five", None, 1.5, -1]
 
 COMMAND_PREFIXES = {
     "README.md:Counter": b"",
-    "docs/groups.md:Counter": b"",
+    "docs/toolkit/experimental.md:Counter": b"",
     "docs/services.md:Counter": b"",
-    "docs/state-machine.md:Counter": b"",
-    "docs/state-machine.md:Ledger": b"ann ",
-    "docs/state-machine.md:Stock": b"tea ",
-    "docs/tutorial-state-machine.md:Counter": b"",
+    "docs/toolkit/state-machine.md:Counter": b"",
+    "docs/toolkit/state-machine.md:Ledger": b"ann ",
+    "docs/toolkit/state-machine.md:Stock": b"tea ",
+    "docs/start/state-machine.md:Counter": b"",
     "examples/lmdb_store/counter.py:Counter": b"",
 }
 """The apps that take bytes, each with the text before the number of its commands."""
@@ -34,16 +34,21 @@ DEPOSITS = [("deposit", "ann", cents) for cents in (5, *NO_DEPOSITS)]
 BOOKINGS = [("book", "ann", 5), ("book", "ann", "five"), ("book", "ann", 1.5)]
 CALLS: dict[str, list[tuple[Any, ...]]] = {
     "README.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
-    "docs/feeds.md:Notes": [("write", "a", "text"), ("write", "a", None), ("write", [], "text"), ("remove", [])],
-    "docs/objects.md:Bank": DEPOSITS,
-    "docs/objects.md:Seats": [("hold", "a", 5), ("hold", "a", 5), ("hold", "b", "five"), ("hold", "b", float("nan"))],
+    "docs/data/feeds.md:Notes": [("write", "a", "text"), ("write", "a", None), ("write", [], "text"), ("remove", [])],
+    "docs/data/objects.md:Bank": DEPOSITS,
+    "docs/data/objects.md:Seats": [
+        ("hold", "a", 5),
+        ("hold", "a", 5),
+        ("hold", "b", "five"),
+        ("hold", "b", float("nan")),
+    ],
     "docs/rare-cases.md:Shop": [("order", "tea"), ("order", "coffee"), ("order", None)],
     "docs/reference/objects.md:Bank": DEPOSITS,
-    "docs/snapshots.md:Accounts": [*DEPOSITS, ("deposit", "ann\nbob", 5), ("deposit", 1, 5)],
-    "docs/structures.md:Shop": BOOKINGS,
-    "docs/tutorial-script.md:Bank": DEPOSITS,
-    "docs/web.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
-    "docs/web.md:Notes": [("write", "a", b"text"), ("write", "a", None), ("write", [], b"text")],
+    "docs/toolkit/snapshots.md:Accounts": [*DEPOSITS, ("deposit", "ann\nbob", 5), ("deposit", 1, 5)],
+    "docs/data/structures.md:Shop": BOOKINGS,
+    "docs/start/script.md:Bank": DEPOSITS,
+    "docs/sites/web-servers.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
+    "docs/sites/web-servers.md:Notes": [("write", "a", b"text"), ("write", "a", None), ("write", [], b"text")],
     "examples/three_nodes/bank.py:Bank": DEPOSITS,
     "plugins/geraft-django/README.md:Shop": BOOKINGS,
     "plugins/geraft-flask/README.md:Shop": BOOKINGS,

@@ -53,12 +53,12 @@ PAGES = {
 }
 PLAYED = {
     "README.md": "tests/repository/test_readme.py",
-    "docs/groups.md": "tests/integration/test_groups.py",
-    "docs/move-a-django-site.md": "plugins/geraft-django/tests/test_django_moved_site.py",
+    "docs/toolkit/experimental.md": "tests/integration/test_groups.py",
+    "docs/sites/move-in.md": "plugins/geraft-django/tests/test_django_moved_site.py",
     "docs/move-a-flask-site.md": "plugins/geraft-flask/tests/test_flask_manual.py",
-    "docs/structures.md": "tests/structures/test_structures_page.py",
-    "docs/uploads.md": "plugins/geraft-flask/tests/test_flask_uploads.py",
-    "docs/web.md": "tests/integration/web_sites.py",
+    "docs/data/structures.md": "tests/structures/test_structures_page.py",
+    "docs/sites/uploads.md": "plugins/geraft-flask/tests/test_flask_uploads.py",
+    "docs/sites/web-servers.md": "tests/integration/web_sites.py",
     "plugins/geraft-django/README.md": "plugins/geraft-django/tests/test_django_site.py",
     "plugins/geraft-flask/README.md": "plugins/geraft-flask/tests/test_flask_extension.py",
     "plugins/geraft-jobs/README.md": "plugins/geraft-jobs/tests/test_jobs_apscheduler.py",
@@ -67,7 +67,7 @@ PLAYED = {
 LANGUAGES = {"python", "console", "sh", "text", "toml", "nginx", "yaml", "ini"}
 OTHERS = {"audit", "my-alarm", "tasks", "web", "worker"}
 """Verbs of plugins."""
-SITE_PAGES = {"docs/operating-a-site.md", "docs/tutorial-operations.md"}
+SITE_PAGES = {"docs/operations/set-up.md", "docs/operations/practice.md"}
 """Pages whose commands run in the directory of a site, which provides the defaults of their options."""
 
 
@@ -93,13 +93,13 @@ def is_run_here(block: Block) -> bool:
     whole_program = "make_raft_service(" in block.text  # tests/integration/test_services.py runs it
     needs_stubs = "RaftStub(" in block.text  # tests/integration/test_toolkit_pages.py runs it
     is_site = re.match(r"# (site_with_node|shop|shop_settings|shop_wsgi)\.py\n", block.text)
-    needs_server = is_site and block.page == "docs/state-machine.md"  # tests/integration/web_sites.py runs it
+    needs_server = is_site and block.page == "docs/toolkit/state-machine.md"  # tests/integration/web_sites.py runs it
     is_run_elsewhere = block.page in PLAYED or is_file or whole_program or needs_stubs or needs_server
     return block.language == "python" and not is_run_elsewhere
 
 
 def test_every_code_block_names_its_kind() -> None:
-    assert ("docs/objects.md", "python") in {(block.page, block.language) for block in BLOCKS}
+    assert ("docs/data/objects.md", "python") in {(block.page, block.language) for block in BLOCKS}
     assert [str(block) for block in BLOCKS if block.language not in LANGUAGES] == []
     for page, text in PAGES.items():
         prose = re.sub(r"^```(.*\n)*?```$", "", text, flags=re.MULTILINE)

@@ -72,7 +72,7 @@ structures.node.take_snapshot()
 GUIDES = {
     "plugins/geraft-django/README.md": (DJANGO, "", '"APP": "state.Shop"', "store(Shop)"),
     "plugins/geraft-flask/README.md": (FLASK, "shop = Geraft(app)", "shop = Geraft(app, Shop)", "shop.object"),
-    "docs/structures.md": (SCRIPT, "Structures", "Shop", "structures"),
+    "docs/data/structures.md": (SCRIPT, "Structures", "Shop", "structures"),
 }
 """For each guide: the site, its setting before and after the change, and the expression for its object."""
 

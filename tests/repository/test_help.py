@@ -1,4 +1,5 @@
-"""help(geraft) and the docstrings of the packages show what is public, and agree with docs/architecture.md."""
+"""help(geraft) and the docstrings of the packages show what is public, and agree with
+docs/internals/architecture.md."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ def listed_in_help(group: str) -> set[str]:
 
 @pytest.mark.parametrize("group", GROUPS)
 def test_help_and_architecture_have_the_groups_of_the_tiers(group: str) -> None:
-    block = (ROOT / "docs" / "architecture.md").read_text().partition(f"**The {group}**")[2].split("```")[1]
+    block = (ROOT / "docs" / "internals/architecture.md").read_text().partition(f"**The {group}**")[2].split("```")[1]
     names = [name for line in block.splitlines()[1:] for name in line.partition("  ")[0].split(", ")]
     assert {name.rstrip("*") for name in names} == set(GROUPS[group].split()) - {"geraft", "__main__"}
     assert {name.rstrip("*") for name in names if name.endswith("*")} == listed_in_help(group)

@@ -128,7 +128,7 @@ def run(commands: list[str], directory: Path, environment: Path, dependencies: P
 
 
 IN_DOCKERFILE = commands_in("deploy/Dockerfile")
-IN_A_PLUGIN = commands_in("geraft/cli/plugins.py", "docs/plugins.md")
+IN_A_PLUGIN = commands_in("geraft/cli/plugins.py", "docs/toolkit/plugins.md")
 IN_A_CLONE = [
     command
     for command in COMMANDS

@@ -319,8 +319,8 @@ def test_only_verbs_for_trials_and_tests_import_test_code() -> None:
 
 
 def test_the_map_of_each_package_names_its_files() -> None:
-    """The map is the docstring of `__init__`. That of geraft itself is in docs/architecture.md."""
-    rooms = (ROOT / "docs" / "architecture.md").read_text().split("## Packages")[1].split("\n## ")[0]
+    """The map is the docstring of `__init__`. That of geraft itself is in docs/internals/architecture.md."""
+    rooms = (ROOT / "docs" / "internals/architecture.md").read_text().split("## Packages")[1].split("\n## ")[0]
     missing = []
     for init in sorted((ROOT / "geraft").rglob("__init__.py")):
         package = init.parent

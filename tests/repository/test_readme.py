@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from manual_examples import readme_code, run_python
+from manual_pages import readme_code, run_python
 
 from geraft import __version__
 from geraft.testing.ports import free_addresses
@@ -31,7 +31,7 @@ def test_figures_of_the_readme_are_ranges_from_the_page_about_performance() -> N
     headlines = headline_rows(ROOT / "README.md", "How fast it is")
     assert len(headlines) >= 3
     assert [row for row in headlines if not re.match(r"[\d.]+ to [\d.]+ times ", row[-1])] == []
-    assert [row for row in headlines if row not in headline_rows(DOCS / "performance.md", "What to expect")] == []
+    assert [row for row in headlines if row not in headline_rows(DOCS / "about/performance.md", "What to expect")] == []
 
 
 def test_readme_names_the_present_version() -> None:

@@ -89,7 +89,7 @@ def test_lines_are_wrapped_and_headings_are_unique(name: str) -> None:
 @pytest.mark.parametrize(
     ("docstring", "expected"),
     [
-        ("See docs/web.md.", "See [docs/web.md](../web.md)."),
+        ("See docs/sites/web-servers.md.", "See [docs/sites/web-servers.md](../sites/web-servers.md)."),
         ("2 * 3 * 4 <b> [a] &lt; `a * <b>`", r"2 \* 3 \* 4 \<b> \[a] \&lt; `a * <b>`"),
         ("__init__ calls a(b(1), 2).c() with x=True.", "`__init__` calls `a(b(1), 2).c()` with `x=True`."),
         ('Set the Client to "".', 'Set the `Client` to `""`.'),

@@ -32,7 +32,7 @@ def test_every_error_is_documented() -> None:
 def test_every_signal_is_documented() -> None:
     sent = {name for name, value in vars(signals).items() if isinstance(value, signals.NamedSignal)}
     assert sent
-    documented = names_in_tables("signals.md")
+    documented = names_in_tables("toolkit/signals.md")
     assert sent == documented.keys()
     starred = {name for name, rest in documented.items() if "\\*" in rest}
     assert starred == {getattr(signal, "name", "") for signal in PROCESS_SIGNALS} - {"lease_lost"}

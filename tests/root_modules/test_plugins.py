@@ -364,7 +364,7 @@ def test_new_plugin_rejects_a_taken_name(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.extended  # installs a package, and builds it
 def test_plugin_tutorial_works(tmp_path: Path) -> None:
     """Runs the commands in order, in an environment with geraft but without plugins."""
-    page = (ROOT / "docs" / "plugins.md").read_text()
+    page = (ROOT / "docs" / "toolkit/plugins.md").read_text()
     headings = ("## Create a plugin", "## Install it on other machines")
     taught = "".join(page.partition(heading)[2].partition("\n## ")[0] for heading in headings)
     commands = "".join(re.findall(r"```sh\n(.*?)```", taught, re.DOTALL)).splitlines()

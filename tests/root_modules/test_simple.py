@@ -56,7 +56,7 @@ class Sum(SimpleRaftApp):
 
 
 class Bucket:
-    """The storage used by the repository in docs/snapshots.md."""
+    """The storage used by the repository in docs/toolkit/snapshots.md."""
 
     def __init__(self) -> None:
         self.stored: dict[str, bytes] = {}
@@ -69,7 +69,7 @@ class Bucket:
 
 
 def documented_repository() -> SnapshotRepository:
-    page = (Path(__file__).parents[2] / "docs" / "snapshots.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "toolkit/snapshots.md").read_text()
     (code,) = [code for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "BucketRepository" in code]
     names: dict[str, Any] = {}
     exec(code, names)

@@ -291,7 +291,7 @@ def test_faulty_app_with_its_own_disk_is_detected(tmp_path: Path) -> None:
 
 
 def test_example_app_in_the_docs_survives_crashes(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "state-machine.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "toolkit/state-machine.md").read_text()
     code = [block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "Ledger" in block]
     names: dict[str, Any] = {}
     exec("\n".join(code), names)

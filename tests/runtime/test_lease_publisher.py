@@ -1,4 +1,4 @@
-"""The pending entries and the run that a follower shows with its read lease (docs/hazards.md, rule 33)."""
+"""The pending entries and the run that a follower shows with its read lease (docs/internals/hazards.md, rule 33)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Other threads read the core without a lock (docs/architecture.md), so a step may come between two of their reads."""
+"""Other threads read the core without a lock (docs/internals/architecture.md), so a step may come between two of their
+reads."""
 
 from __future__ import annotations
 

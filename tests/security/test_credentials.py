@@ -241,7 +241,7 @@ def test_an_authority_is_replaced_by_the_commands_in_the_docs(tmp_path: Path, mo
     run("ca", "--cluster", "bank")
     run("member", "n1", "n2")
     old, other = Tls("certs/n1"), Tls("certs/n2")
-    page = (Path(__file__).parents[2] / "docs/security.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/operations/security.md").read_text()
     (steps,) = [block.split("\n\n") for block in page.split("```") if "--ca next" in block]
     assert len(steps) == 3
     for step in steps:

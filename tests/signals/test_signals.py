@@ -1,4 +1,4 @@
-"""A node sends the signals of docs/signals.md with the documented arguments, and no receiver can disturb it."""
+"""A node sends the signals of docs/toolkit/signals.md with the documented arguments, and no receiver can disturb it."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class FullOnce(MemoryRepository):
 
 
 def promised_arguments() -> dict[str, set[str]]:
-    rows = re.findall(r"^\| `(\w+)` \|(.*?)\|", (DOCS / "signals.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \|(.*?)\|", (DOCS / "toolkit/signals.md").read_text(), re.MULTILINE)
     return {name: set(re.findall(r"`(\w+)`", arguments)) for name, arguments in rows}
 
 

@@ -1,4 +1,4 @@
-"""The properties of listed machines (docs/hazards.md, rule 21), judged with knowledge of all machines.
+"""The properties of listed machines (docs/internals/hazards.md, rule 21), judged with knowledge of all machines.
 
 A history is the sequence of entries that a cluster commits after one founding, restore or recovery.
 """

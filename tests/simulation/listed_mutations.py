@@ -1,4 +1,5 @@
-"""Mutations of the four rules of a cluster's identity (docs/hazards.md, rule 21), which listed machines must find.
+"""Mutations of the four rules of a cluster's identity (docs/internals/hazards.md, rule 21), which listed machines must
+find.
 
     python tests/simulation/listed_mutations.py
 

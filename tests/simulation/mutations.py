@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class Mutation(NamedTuple):
-    """rule: its number in docs/hazards.md. file: below geraft/."""
+    """rule: its number in docs/internals/hazards.md. file: below geraft/."""
 
     rule: int
     name: str

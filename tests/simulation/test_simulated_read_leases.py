@@ -1,4 +1,5 @@
-"""Read leases in the simulator (docs/hazards.md, rule 33). test_found_mutations.py breaks each part of the rule."""
+"""Read leases in the simulator (docs/internals/hazards.md, rule 33). test_found_mutations.py breaks each part of the
+rule."""
 
 from __future__ import annotations
 

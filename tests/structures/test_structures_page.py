@@ -1,4 +1,4 @@
-"""The examples of docs/structures.md."""
+"""The examples of docs/data/structures.md."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from manual_examples import run_python
+from manual_pages import run_python
 
 from geraft.testing.ports import free_addresses
 
@@ -17,7 +17,7 @@ DOCS = ROOT / "docs"
 @pytest.mark.slow
 @pytest.mark.parametrize("patched", [False, True], ids=["", "patched"])
 def test_structures_page_prints_the_results_in_its_comments(tmp_path: Path, patched: bool) -> None:
-    page = (DOCS / "structures.md").read_text()
+    page = (DOCS / "data/structures.md").read_text()
     blocks = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     code = "".join(blocks).replace("127.0.0.1:7001", free_addresses(1)[0])
     expected = re.findall(r"print\(.*\) +# (.*)$", code, re.MULTILINE)

@@ -13,7 +13,7 @@ from geraft.errors import GeraftError, NodeStopped, NothingHappened, Refused, Wr
 from geraft.kv import KeyValueApp, get
 from geraft.web import answer_to, readiness, status_of
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "web.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "sites/web-servers.md"
 CLASSES = [value for value in vars(errors).values() if isinstance(value, type)]
 
 

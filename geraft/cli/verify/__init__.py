@@ -1,4 +1,4 @@
-"""Internal. `geraft verify-backup`, the rehearsal of a restore (docs/backups.md).
+"""Internal. `geraft verify-backup`, the rehearsal of a restore (docs/operations/backups.md).
 
 command    the verb, which connects the other modules
 cluster    asks the running cluster how far its backup should reach

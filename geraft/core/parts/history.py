@@ -1,4 +1,5 @@
-"""History: the evidence by which a follower detects a leader that lacks committed entries (docs/hazards.md, rule 39).
+"""History: the evidence by which a follower detects a leader that lacks committed entries (docs/internals/hazards.md,
+rule 39).
 
 Raft rules out such a leader, unless members were started from older copies of their stores. Comparing terms and indexes
 in the logs is then not enough. The leader may have cut the entries that differ, and a term may have had two leaders.

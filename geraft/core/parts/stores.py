@@ -1,5 +1,5 @@
 """Which log store belongs to which member: whether the cluster accepts our store as that of a member, and the
-addresses, connections and store ids of the other servers (docs/hazards.md, rule 21).
+addresses, connections and store ids of the other servers (docs/internals/hazards.md, rule 21).
 
 Other threads read these fields without a lock.
 """

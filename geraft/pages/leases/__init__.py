@@ -1,7 +1,7 @@
 """Internal. The queues for the write leases of geraft.db, which are in memory only.
 
-The base version of a commit decides whether it is accepted (docs/hazards.md). A lease only makes writers wait instead
-of conflicting, so it needs no log entry.
+The base version of a commit decides whether it is accepted (docs/internals/hazards.md). A lease only makes writers wait
+instead of conflicting, so it needs no log entry.
 
     writer ──▶ its node (LocalWriters) ──▶ leader (WriteQueue) ◀── commits, as the leader appends them
 

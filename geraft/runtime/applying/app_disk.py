@@ -85,14 +85,14 @@ class AppDisk:
             raise StorageForeign(
                 f"the app's own state, up to entry {reached.index}, comes from another log than this node's: restore"
                 " the log that belongs to the state, which may be the only copy of your data. If that log is lost,"
-                ' see "The state on disk does not fit the Raft log" in docs/troubleshooting.md'
+                ' see "The state on disk does not fit the Raft log" in docs/operations/troubleshooting.md'
             )
         held = Log(base=state.base, last_entry=state.last_entry, terms=state.terms, configurations=state.configurations)
         if reached.index > held.last_entry.index and held.configuration.voter_ids == {state.identity.node_id}:
             raise StorageCorrupt(
                 f"the app's own state reaches entry {reached.index}, but the log ends at {held.last_entry.index}, and"
                 " no other voter has the rest: restore the complete log. If that log is lost,"
-                ' see "The state on disk does not fit the Raft log" in docs/troubleshooting.md'
+                ' see "The state on disk does not fit the Raft log" in docs/operations/troubleshooting.md'
             )
         why_not = _why_log_does_not_continue(reached, held, state)
         if why_not:

@@ -1,4 +1,5 @@
-"""ReadGate: keeps reads away from a state that a snapshot has replaced only in part (docs/hazards.md, rule 45)."""
+"""ReadGate: keeps reads away from a state that a snapshot has replaced only in part (docs/internals/hazards.md, rule
+45)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The feature levels that the members support, and the entries that a leader may send to each member.
 
 The leader appends the entry that raises the cluster's level, withholds entries from members that could not apply them,
-and writes nothing that a member of level 0 would misread. docs/upgrades.md explains feature levels.
+and writes nothing that a member of level 0 would misread. docs/operations/upgrades.md explains feature levels.
 """
 
 from __future__ import annotations

@@ -18,7 +18,8 @@ class LeaderQuestions:
     It never blocks, and may be used on any thread in which no signal handler runs.
 
     Only one request is in flight at a time. Callers that arrive meanwhile share the next request. They can't use the
-    request in flight, because the leader may have answered it before their reads began (docs/hazards.md, rule 23).
+    request in flight, because the leader may have answered it before their reads began (docs/internals/hazards.md, rule
+    23).
 
     present_term: a function that returns the follower's current term. Once the term has changed, no more requests are
     sent to the former leader, and callers get no read index.

@@ -1,5 +1,5 @@
 """Lets a lease read be answered before the app has applied the newest entries, if these entries can't change the
-answer. The read is then said to pass the pending entries (docs/hazards.md, rule 33).
+answer. The read is then said to pass the pending entries (docs/internals/hazards.md, rule 33).
 
 The hub only selects the batches. A reader decodes them, and the app decides whether they can change its answer.
 """

@@ -1,6 +1,6 @@
 """SoleVoterPublisher: shows the commit index of a cluster's only voter, so that linearizable reads need not ask for it.
 
-docs/hazards.md, rule 43, has the argument.
+docs/internals/hazards.md, rule 43, has the argument.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ ELECTION_REASONS = ("leader_silent", "leader_gone", "no_leader", "undecided", "h
 OTHER_HISTORY_ADVICE = (
     "A member was probably started from an old disk image or copy. This node has erased nothing, and its data directory"
     " may hold the only copy of acknowledged writes: keep it. To read its data, run geraft recover on a copy of it"
-    ' (docs/recovery.md, "A node has writes that its cluster lacks")'
+    ' (docs/operations/recovery.md, "A node has writes that its cluster lacks")'
 )
 
 

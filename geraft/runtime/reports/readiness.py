@@ -5,7 +5,7 @@ cause here. The causes cover what a read can't show, such as a missing vote, and
 and groups, which make no read.
 
 A rolling deploy stops the next member as soon as this one is ready. So a node is ready only after the leader has
-confirmed its store, and only with the vote that it is meant to have (docs/hazards.md, rule 21). The exception
+confirmed its store, and only with the vote that it is meant to have (docs/internals/hazards.md, rule 21). The exception
 is a node that has put off the request for its vote, as a deploy starts the third machine only after the second.
 
 Heartbeats use connections that the leader has opened, so they do not show that a follower can forward calls. Each

@@ -182,9 +182,9 @@ class NodeStatus:
     release: str = ""
     """Version of geraft that the node runs; empty if that version is older than 0.1.0."""
     wire_version: int = 0
-    """Version of the node's protocol (docs/upgrades.md); 0 before 0.1.0."""
+    """Version of the node's protocol (docs/operations/upgrades.md); 0 before 0.1.0."""
     log_version: int = 0
-    """Version of the node's log entries (docs/upgrades.md); 0 before 0.1.0."""
+    """Version of the node's log entries (docs/operations/upgrades.md); 0 before 0.1.0."""
     state_error: str = ""
     """Why the app's state is in quarantine (it differs from the majority's); empty if it is not.
 

@@ -39,7 +39,7 @@ class AbsenceAllowance:
 
     The node knows only the size of the entries that it has applied since its start, so it allows no earlier ones. It
     allows none for a class with code of the user: the member may return with edited code, and a snapshot spares it
-    running old entries with that code (docs/hazards.md, rule 20).
+    running old entries with that code (docs/internals/hazards.md, rule 20).
 
     update: a function that passes the event to the core.
     trailing_entries: Config.trailing_entries. A value below the default asks for a short log, so nothing is allowed.

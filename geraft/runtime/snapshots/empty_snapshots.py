@@ -1,4 +1,4 @@
-"""Rejects the empty snapshot of an app whose snapshot methods store nothing (docs/hazards.md, rule 44)."""
+"""Rejects the empty snapshot of an app whose snapshot methods store nothing (docs/internals/hazards.md, rule 44)."""
 
 from __future__ import annotations
 

@@ -193,7 +193,8 @@ class SnapshotCatalogue:
         """Remove all snapshots from the catalogue except the two newest readable ones. Does nothing until two are
         readable. A damaged snapshot stays until a newer one is readable, as the replay up to it may still fail.
 
-        If a restart may lose a wrapper's new snapshots, those from before stay too (docs/hazards.md, rule 44).
+        If a restart may lose a wrapper's new snapshots, those from before stay too (docs/internals/hazards.md, rule
+        44).
         """
         with self._guard:
             if self.wrapped.keeps_log and not self._fallbacks:

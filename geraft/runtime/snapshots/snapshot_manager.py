@@ -412,7 +412,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """Make a snapshot from an older snapshot and the commands in the log (a fold). Only one fold runs at a time.
 
         A fold passes neither log times nor feature levels to the app. If the app uses either, its state is copied
-        instead. So is the state of a SimpleRaftApp without a fold() of its own (docs/hazards.md, rule 44).
+        instead. So is the state of a SimpleRaftApp without a fold() of its own (docs/internals/hazards.md, rule 44).
         """
         self._ask(None, may_copy=needs_copied_snapshots(self._app) or bool(self._adapters.without_own_fold()))
 

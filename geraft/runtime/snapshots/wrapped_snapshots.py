@@ -3,7 +3,7 @@ a user's RaftApp that wraps one or more SimpleRaftApps, each converted with to_r
 
 An app within a user's wrapper has its snapshots only in memory if keep_beside() has not reached it. Several apps
 overwrite each other's snapshots if they share a place. In both cases the node keeps its log, unless the wrapper stores
-the snapshots by itself (docs/hazards.md, rule 44).
+the snapshots by itself (docs/internals/hazards.md, rule 44).
 """
 
 from __future__ import annotations

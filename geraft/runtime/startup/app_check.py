@@ -1,4 +1,5 @@
-"""AppCheck: compares the app of a starting node with the app that its directory records (docs/hazards.md, rule 46)."""
+"""AppCheck: compares the app of a starting node with the app that its directory records (docs/internals/hazards.md,
+rule 46)."""
 
 from __future__ import annotations
 

@@ -317,7 +317,7 @@ class ClusterJoin:
 
         That server's members must include this node, or a store that this node knows. An equal cluster id is not
         enough: a founder that restarts with an empty store can lead a second cluster with the same id, and would add
-        this node to it (docs/hazards.md, rule 22).
+        this node to it (docs/internals/hazards.md, rule 22).
         """
         answers, reasons = seeds.cluster_infos([address], ADD_SECONDS)
         if not answers:

@@ -1,5 +1,5 @@
 """LogCheck: detects at the start that a node's log does not match its snapshots and its app's files, because the log is
-newly created, is an older copy, or comes from elsewhere (docs/hazards.md, rule 40).
+newly created, is an older copy, or comes from elsewhere (docs/internals/hazards.md, rule 40).
 
 A starting node deletes the snapshots and the files of its app that its log does not account for. That is right only if
 the log is the one with which the node ran last. If the files contradict the log, the node refuses to start, unless it
@@ -143,7 +143,7 @@ class LogCheck:
         raise StorageForeign(
             f"{self._log_name} {finding}, but the node has data of an earlier log in {' and '.join(places)}. Nothing"
             " was deleted: put that log back, and start the node again. If the log is lost, keep the data, and"
-            ' see "The Raft log is missing or older than the other files" in docs/troubleshooting.md',
+            ' see "The Raft log is missing or older than the other files" in docs/operations/troubleshooting.md',
             path=parts.storage.path,
         )
 
@@ -160,7 +160,7 @@ class LogCheck:
             return
         raise StorageCorrupt(
             f"{finding}. Nothing was deleted: put all files of the newest log back. If that log is lost, keep the data,"
-            ' and see "The Raft log is missing or older than the other files" in docs/troubleshooting.md',
+            ' and see "The Raft log is missing or older than the other files" in docs/operations/troubleshooting.md',
             path=self._parts.storage.path,
         )
 

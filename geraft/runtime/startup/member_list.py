@@ -80,7 +80,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         if spec.identity_in_secret and storage.durable:
             raise BootstrapRefused(
                 "the store is empty, but the secret was made for an existing cluster: start with the directory that has"
-                ' its data. For a new node, see "The secret belongs to an existing cluster" in docs/troubleshooting.md'
+                ' its data. For a new node, see "The secret belongs to an existing cluster"'
+                " in docs/operations/troubleshooting.md"
             )
         if identity is not None:
             log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
@@ -96,7 +97,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
     if identity.node_id != id:
         raise StorageForeign(
             f"the store belongs to node {identity.node_id!r}, not to {id!r}: correct the id or the directory. If the"
-            ' directory is a copy, first see "The data directory belongs to another node" in docs/troubleshooting.md'
+            ' directory is a copy, first see "The data directory belongs to another node"'
+            " in docs/operations/troubleshooting.md"
         )
     return state
 
@@ -158,7 +160,7 @@ def check_member_list(spec: NodeSpec, state: StoredState, *, awaits_vote: bool =
         raise BootstrapRefused(
             f"the store already holds the state of cluster {identity.cluster_id}, and nothing shows that it is a"
             f" cluster {name}: start with the cluster_name or the group under which it was founded."
-            ' See "The member list or the cluster name has changed" in docs/troubleshooting.md'
+            ' See "The member list or the cluster name has changed" in docs/operations/troubleshooting.md'
         )
     common = listed.keys() & known.members.keys()
     voters = known.incoming_ids | {spec.id} if awaits_vote else known.incoming_ids
@@ -168,7 +170,7 @@ def check_member_list(spec: NodeSpec, state: StoredState, *, awaits_vote: bool =
             f" {_as_text({id: each.address for id, each in known.members.items()})}; the list given,"
             f" {_as_text(listed)}, belongs to another cluster ({initial_cluster_id(listed, spec.cluster_name)}). To"
             " continue with this store, start without bootstrap (in geraft.open: without members)."
-            ' See "The member list or the cluster name has changed" in docs/troubleshooting.md'
+            ' See "The member list or the cluster name has changed" in docs/operations/troubleshooting.md'
         )
     strangers, missing = sorted(listed.keys() - common), sorted({each.id for each in known.voters} - common)
     if strangers and not missing:

@@ -200,7 +200,7 @@ class NodeComponents:
         self.log_writer.queue.put(effect)
 
     def _compact_log(self, effect: CompactLog) -> None:
-        """Have the store cut the log, unless a restart may lose the snapshots (docs/hazards.md, rule 44)."""
+        """Have the store cut the log, unless a restart may lose the snapshots (docs/internals/hazards.md, rule 44)."""
         if self.snapshot_manager.catalogue.wrapped.keeps_log:
             self.events.put(LogCompacted(base=self.raft.log.base))
         else:

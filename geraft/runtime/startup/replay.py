@@ -3,7 +3,7 @@ this replay to detect that their class was edited and now gives other results.
 
 These entries are known to be committed, so the replay needs no leader. It runs before the node contacts other members
 or writes to its store. So a start with an app that rejects its replay fails, and changes nothing. Only a replay
-that takes longer than a few seconds continues after the start (docs/hazards.md).
+that takes longer than a few seconds continues after the start (docs/internals/hazards.md).
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 the cluster's availability.
 
 Two voters both have to run, so a cluster whose list names three or more goes from one voter to three in one change. And
-a node that runs only for a command, such as `migrate`, would leave a silent voter behind (docs/hazards.md, rule 42).
+a node that runs only for a command, such as `migrate`, would leave a silent voter behind (docs/internals/hazards.md,
+rule 42).
 """
 
 from __future__ import annotations

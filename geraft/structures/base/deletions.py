@@ -1,7 +1,8 @@
 """Maps cache keys to the hash buckets in which the replicated state records their deletion. A node uses that record to
 drop an outdated fill: the write of a key that was deleted after the writer had found it missing.
 
-The buckets decide what an entry does, so they may change only with a feature level. See docs/hazards.md, rule 38.
+The buckets decide what an entry does, so they may change only with a feature level. See docs/internals/hazards.md, rule
+38.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The feature level that introduced each command of the structures, and each parameter (docs/upgrades.md).
+"""The feature level that introduced each command of the structures, and each parameter (docs/operations/upgrades.md).
 
 A caller uses only the commands and parameters that the cluster's feature level allows, so that the release which
 introduced that level can apply the whole log. Nodes do not check the level when they apply a command. Queries are not

@@ -100,7 +100,7 @@ class CacheState(DictState):
         """Count the items with these keys and sizes from now on. Then drop the oldest large items until the counted
         items have at most bytes_max bytes, or the large ones have a quarter of that.
 
-        The newest large item stays, because its writer may keep it as its own last write (docs/hazards.md).
+        The newest large item stays, because its writer may keep it as its own last write (docs/internals/hazards.md).
         """
         if self.sizes is None:
             self.sizes = {}

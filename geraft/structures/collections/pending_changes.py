@@ -1,7 +1,7 @@
 """PendingChanges: decides whether log entries that are not applied yet can change the answer to a query of a structure.
 If they can't, a lease read need not wait for these entries.
 
-Whatever the tables of this module do not list is a conflict (docs/hazards.md, rule 37).
+Whatever the tables of this module do not list is a conflict (docs/internals/hazards.md, rule 37).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The check that no claim lease, such as that of a lock, ends early (docs/hazards.md, rule 15).
+"""The check that no claim lease, such as that of a lock, ends early (docs/internals/hazards.md, rule 15).
 
 A lease begins with the log time of one entry, and ends with that of a later one. Its holder counts on its own clock,
 from a moment before the first entry was stamped. So no lease ends early if, between any two applied entries, log time

@@ -1,4 +1,4 @@
-"""Last phase of some simulations: a server restarts with an older copy of its store (docs/hazards.md).
+"""Last phase of some simulations: a server restarts with an older copy of its store (docs/internals/hazards.md).
 
 The server has lost the entries and votes that it acknowledged after the copy was taken, so the referee leaves it out of
 the durability checks. All other invariants must hold. The server must learn of the loss from the leader that received

@@ -1,4 +1,4 @@
-"""Faults that aim at the holders of read leases (docs/hazards.md, rule 33).
+"""Faults that aim at the holders of read leases (docs/internals/hazards.md, rule 33).
 
 A read lease lasts less than half a second, so two random faults rarely meet within one. Each storm here makes one
 holder unreachable, and disturbs the rest of the cluster while the lease of that holder still runs.

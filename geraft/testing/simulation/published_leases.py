@@ -1,4 +1,5 @@
-"""The read leases that servers show to their readers, and the check of these leases (docs/hazards.md, rule 33).
+"""The read leases that servers show to their readers, and the check of these leases (docs/internals/hazards.md, rule
+33).
 
 A stale read shows a wrong lease only if the read falls into a window of some milliseconds. So the leases themselves are
 checked: a lease that is valid on its holder's clock must name an index that covers every committed entry.

@@ -74,7 +74,7 @@ def explain_refusal(refusal: PeerRefusal, header: pb.Header, services: Services)
             return (
                 f"node {header.sender} answers from another store than the one this cluster knows (its log and vote"
                 " were lost): start it with the data directory that it had last. If that directory is lost,"
-                ' see "Replace a lost node" in docs/membership.md'
+                ' see "Replace a lost node" in docs/operations/membership.md'
             )
     raise AssertionError(f"no text for {refusal!r}")
 

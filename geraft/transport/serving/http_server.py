@@ -1,7 +1,7 @@
 """HTTP/1 on a node's port: health, readiness, and the pages of plugins.
 
 GET /health         200 while the node takes part in its cluster, else 503
-GET /ready          200 while it is also ready (docs/admin.md), in every group if there are several
+GET /ready          200 while it is also ready (docs/operations/monitoring.md), in every group if there are several
 GET /ready/GROUP    the same for one group
 any other path      answered by the plugins' WSGI application, which runs in a thread of its own
 """

@@ -1,4 +1,4 @@
-"""GeraftStorage, which keeps uploaded files in the cluster, and the view that serves them (docs/uploads.md).
+"""GeraftStorage, which keeps uploaded files in the cluster, and the view that serves them (docs/sites/uploads.md).
 
 STORAGES = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}, "staticfiles": ...}
 urlpatterns = [..., re_path(r"^media/(?P<name>public/.+)", geraft_django.storage.serve)]

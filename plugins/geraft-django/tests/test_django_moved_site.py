@@ -1,4 +1,4 @@
-"""A site that has followed docs/move-a-django-site.md behaves as it did before."""
+"""A site that has followed docs/sites/move-in.md behaves as it did before."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from geraft.node.spawning import wait_until_unused_process_ends
 from geraft.opening import storage_in
 from geraft.testing.cluster import free_addresses
 
-GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "move-a-django-site.md").read_text()
+GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "sites/move-in.md").read_text()
 SETTINGS = "".join(re.findall(r"```python\n# settings.py\n(.*?)```", GUIDE, re.DOTALL))
 
 LOG_IN = """

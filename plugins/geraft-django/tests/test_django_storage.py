@@ -425,7 +425,7 @@ def test_import_needs_a_media_root(storage: Any) -> None:
 
 
 def test_settings_and_urls_of_the_manual_serve_a_file(node: None) -> None:
-    page = (Path(__file__).resolve().parents[3] / "docs" / "uploads.md").read_text()
+    page = (Path(__file__).resolve().parents[3] / "docs" / "sites/uploads.md").read_text()
     given: dict[str, Any] = {}
     for code in re.findall(r"```python\n(# \w+\.py\n.*?)```", page, re.DOTALL):
         exec(code, {}, given)
@@ -435,7 +435,7 @@ def test_settings_and_urls_of_the_manual_serve_a_file(node: None) -> None:
         assert Client().get(storages["default"].url(name)).getvalue() == b"text"
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/move-a-django-site.md", "docs/uploads.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/sites/move-in.md", "docs/sites/uploads.md"])
 def test_urls_of_the_manual_serve_only_the_public_folder(storage: Any, page: str) -> None:
     text = (Path(__file__).resolve().parents[3] / page).read_text()
     given: dict[str, Any] = {"urlpatterns": []}

@@ -1,4 +1,5 @@
-"""Uploaded files in the cluster of the current site (docs/uploads.md). This module needs the extra `db` of geraft.
+"""Uploaded files in the cluster of the current site (docs/sites/uploads.md). This module needs the extra `db` of
+geraft.
 
 Functions raise ValueError for an invalid name, and the errors of geraft.db.
 """

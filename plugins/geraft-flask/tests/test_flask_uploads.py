@@ -27,7 +27,7 @@ from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow  # the first test starts a node
 
-MANUAL = Path(__file__).resolve().parents[3] / "docs" / "uploads.md"
+MANUAL = Path(__file__).resolve().parents[3] / "docs" / "sites/uploads.md"
 
 
 def new_site(directory: Path) -> tuple[Flask, Geraft[Any]]:

@@ -115,8 +115,8 @@ def _split_url(url: str) -> SplitResult:
 def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
     """Return the cluster location that the URLs name: either one directory, or several members. Raises ConfigError.
 
-    options: the transport options, of which store, id, members and tls are used (docs/celery.md). Defaults come from
-    GERAFT_MEMBERS and GERAFT_TLS_DIR, as in geraft-flask.
+    options: the transport options, of which store, id, members and tls are used (docs/sites/celery.md). Defaults come
+    from GERAFT_MEMBERS and GERAFT_TLS_DIR, as in geraft-flask.
 
     This function ignores a Redis-style database number after a member's address. The broker accepts only /0, because a
     cluster has no numbered databases.
@@ -182,7 +182,7 @@ def check_options(options: Mapping[str, Any], known: Collection[str] = ()) -> No
             _log_idle(option)
             continue
         close = get_close_matches(str(option).lower(), [*COMMON_OPTIONS, *known, *IDLE_OPTIONS], n=1)
-        remedy = f"did you mean {close[0]!r}?" if close else "remove it; docs/celery.md lists the options"
+        remedy = f"did you mean {close[0]!r}?" if close else "remove it; docs/sites/celery.md lists the options"
         raise ConfigError(f"geraft has no transport option {option!r}: {remedy}")
 
 

@@ -205,8 +205,8 @@ class Tasks:
         on, up to an hour.
         queue: the name of the task's queue. Any name is allowed except "results", under which the results are stored.
         name: the name by which workers find the task. The default is made from the module and the function name.
-        time_limit_seconds: the time after which TimeLimitExceeded is raised inside the running task. docs/jobs.md says
-        what it interrupts.
+        time_limit_seconds: the time after which TimeLimitExceeded is raised inside the running task.
+        docs/sites/tasks.md says what it interrupts.
         schedule: a cron expression in time_zone, or an interval. The workers queue the task once for each scheduled
         time, without arguments.
 

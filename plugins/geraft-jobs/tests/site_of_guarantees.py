@@ -1,4 +1,5 @@
-"""One task, in each way of docs/jobs.md, for the sites and workers of test_jobs_guarantees.py. WAY selects the way."""
+"""One task, in each way of docs/sites/tasks.md, for the sites and workers of test_jobs_guarantees.py. WAY selects the
+way."""
 
 from __future__ import annotations
 

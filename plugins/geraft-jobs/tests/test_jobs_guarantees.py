@@ -1,4 +1,4 @@
-"""Each cell of the table of guarantees in docs/jobs.md, with real processes.
+"""Each cell of the table of guarantees in docs/sites/tasks.md, with real processes.
 
 All tests share three nodes, and each way has a site and workers that run two tasks at a time. A fixture causes the
 event of a row once, for all ways side by side. The test of the row then checks the cell of one way.
@@ -198,7 +198,7 @@ def move_leadership_to(processes: Processes, id: str) -> None:
 
 
 def test_each_row_and_column_of_the_table_has_a_test() -> None:
-    table = re.search(r"^\| event \|.*?\n\n", (HERE.parents[2] / "docs/jobs.md").read_text(), re.M | re.S)
+    table = re.search(r"^\| event \|.*?\n\n", (HERE.parents[2] / "docs/sites/tasks.md").read_text(), re.M | re.S)
     assert table
     head, _, *rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in table[0].strip().splitlines()]
     assert head[1:] == COLUMNS

@@ -1,4 +1,4 @@
-"""The site of docs/tutorial-operations.md in Flask, with a list in place of the model."""
+"""The site of docs/operations/practice.md in Flask, with a list in place of the model."""
 
 from flask import Flask, request
 from geraft_flask import Geraft, current_geraft
