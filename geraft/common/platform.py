@@ -1,7 +1,13 @@
 """Differences between Linux and macOS. Only this module uses system interfaces that exist on just one of them.
 
-Each choice is made once, at import, by checking which names this Python provides. docs/macos.md lists the guarantees
-that are weaker on macOS.
+Each choice is made once, at import, by checking which names this Python provides. Writes are as durable on macOS as on
+Linux, and time is measured as reliably. docs/start/install.md#macos has what a developer must know. These things also
+work less well there:
+
+- With the consistency "lease", a web worker asks its node at each database query. It can't read the node's state from
+  a shared file, because that needs the id that the Linux kernel generates at each boot.
+- The report of a blocked process has no stack trace.
+- `geraft doctor` does not show the type of a file system.
 
 Source for F_FULLFSYNC and the struct of F_OFD_SETLK:
 https://github.com/apple-oss-distributions/xnu/blob/main/bsd/sys/fcntl.h Source for the TCP options, which set the same

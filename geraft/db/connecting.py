@@ -48,9 +48,19 @@ def connect(store: Any, name: str = "default", *, factory: type[Connection] = Co
     no limit.
     overlap: with True, a write transaction begins as soon as the previous commit is in the leader's log, before a
     majority has stored that commit. So the transaction may read rows that a crash then discards. In that case its
-    COMMIT or ROLLBACK raises TransactionAborted.
+    COMMIT, ROLLBACK or close() raises TransactionAborted. If the cluster does not answer, that call raises Unavailable.
+    A ROLLBACK also raises if the transaction was aborted for being idle, and the fate of the rows can't be found out
+    any more. After any ROLLBACK that raises, the connection is ready for the next transaction. A change of the leader,
+    or the loss of the process's client session, may abort several overlapping transactions at once.
     detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: the same as in
     sqlite3.connect.
+
+    A transaction keeps its turn to write during a long call into C code, unless that call blocks the process that runs
+    the node. After a change of the leader, new writers wait for half an election timeout, so that an open transaction
+    can contact the new leader. In a cluster of one node, they wait for 0.25 seconds after the node has started.
+
+    A transaction may also change temporary or attached tables. If its commit fails, those changes are rolled back too.
+    After a crash during the commit, each database is intact, but some may have the changes while others do not.
 
     Raises ConfigError for invalid arguments. Statements raise the errors of sqlite3 and of geraft.db.errors.
     """

@@ -1,7 +1,10 @@
 """The warning about a transaction that keeps other writers waiting.
 
 Each transaction records its origin as it asks for the write lease. Once it has held the lease for a second, the keeper
-asks the leader whether writers wait. So the warning does not depend on the end of the transaction.
+asks the leader whether writers wait. So the warning does not depend on the end of the transaction. A long call into
+C code that holds the GIL delays it, and so does a greenlet that never yields.
+
+The warning appears once for a transaction. It contains no SQL, no SQL parameters and no query string.
 """
 
 from __future__ import annotations
