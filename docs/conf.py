@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import gc
-import os
+import posixpath
 import re
+from pathlib import Path
 from typing import Any
 
 import geraft
@@ -44,14 +45,31 @@ html_copy_source = False
 html_theme_options = {"footer_icons": []}
 
 
-def with_contents(_app: object, page: str, source: list[str]) -> None:
-    """The tables of the first page are the table of contents, too. It stands for the README of the tree."""
-    source[0] = re.sub(r"(?<=\]\()((\.\./)*)README\.md(?=\))", r"\1docs/index.md", source[0])
+def linked_pages(page: str, text: str) -> list[str]:
+    """Return the pages that the lists in a text of this page link to."""
+    items = "".join(re.findall(r"^- .*\n(?:  .*\n)*", text, re.MULTILINE))
+    links = re.findall(r"\]\((\S+)\.md\)", items)
+    return [posixpath.normpath(posixpath.join(posixpath.dirname(page), link)) for link in links]
+
+
+def contents(pages: list[str], caption: str = "") -> str:
+    options = f":hidden:\n:caption: {caption}" if caption else ":hidden:"
+    listed = "\n".join(f"/{page}" for page in pages)
+    return f"\n```{{toctree}}\n{options}\n\n{listed}\n```\n"
+
+
+def with_contents(app: Any, page: str, source: list[str]) -> None:
+    """Make the sidebar from the lists of the index pages, and let the first page stand for the README of the tree.
+
+    Each section of the first page is a folder of the sidebar. The index of a folder adds the pages that it lacks.
+    """
+    text = source[0] = re.sub(r"(?<=\]\()((\.\./)*)README\.md(?=\))", r"\1docs/index.md", source[0])
     if page == root_doc:
-        for part in source[0].split("\n## ")[1:]:
-            links = re.findall(r"\]\((\S+)\.md\)", part)
-            listed = "\n".join("/" + os.path.normpath(f"docs/{link}") for link in links)
-            source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {part.splitlines()[0]}\n\n{listed}\n```\n"
+        for section in text.split("\n## ")[1:]:
+            source[0] += contents(linked_pages(page, section), caption=section.splitlines()[0])
+    elif page.endswith("/index"):
+        listed = linked_pages(root_doc, Path(app.srcdir, f"{root_doc}.md").read_text())
+        source[0] += contents([each for each in linked_pages(page, text) if each not in listed])
 
 
 def setup(app: Any) -> None:
