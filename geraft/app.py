@@ -19,6 +19,7 @@ class MakeSnapshot(Enum):
     """Snapshot the present state. The node calls copy_snapshot().
 
     An app that returns COPY but has no copy_snapshot() must store the snapshot itself, before process_write() returns.
+    The index of that snapshot is the entry_index of the command. Later writes then wait for the disk.
     """
     FOLD = "fold"
     """Build the snapshot from the previous one and the log, in the background."""
@@ -59,9 +60,19 @@ class RaftApp(AppBase, ABC):
     command, the index and the last time given to time_passed: not on clocks, random numbers or the order of a set.
 
     Name: declare one with `class Stock(RaftApp, name="stock")`, and keep it when you rename the class. Subclasses
-    inherit it. A data directory records the name, and then refuses any app of another name.
+    inherit it. A data directory records the name, and then refuses any app of another name with StorageForeign. To
+    change the name, or to return to code that declares none, stop the node and delete the file log.db.app beside its
+    log. That file holds none of your data, and the next start writes it again.
 
-    An app that wraps another one must pass on all methods and attributes, including those that RaftApp itself defines.
+    Wrappers: an app that wraps another one must pass on all methods and attributes, including those that RaftApp itself
+    defines. If it declares no name, it takes the declared name of the app that it holds in an attribute. Each wrapped
+    app needs a durable place for its snapshots. For a single app, it is enough to pass on keep_beside(). Give each of
+    several apps its own directory, with to_raft_app(app, FileRepository(directory)). Otherwise the node warns, and
+    keeps its whole log or rejects the snapshots.
+
+    A wrapper that drops commands must leave them out of fold_snapshot() too. A wrapper that passes commands on later,
+    for example in groups, needs a copy_snapshot() that first passes on the waiting commands. Otherwise the node may
+    reject its snapshots.
 
     If the snapshot methods raise NotImplementedError, or the snapshot is empty, the node keeps its whole log. The node
     reports that in its log output, and tries another snapshot each time the Raft log has doubled in size. So store at
@@ -113,7 +124,8 @@ class RaftApp(AppBase, ABC):
         Raise geraft.Refused for a command that can't be applied. The refusal is the final result of the entry on every
         node, and the caller gets the exception. Any other exception means that this node can't apply the entry at
         present, for example because of a full disk or a lost database. The node then repeats the call with growing
-        pauses until it succeeds, and meanwhile goes on voting and replicating.
+        pauses until it succeeds, and meanwhile goes on voting and replicating. Calls that need the app of this node
+        wait or fail.
 
         If process_write raises, it must leave the state unchanged. Otherwise the node's retry would make the change a
         second time. Storing a snapshot can fail, so do that in copy_snapshot(). If process_write itself stores a
@@ -134,7 +146,8 @@ class RaftApp(AppBase, ABC):
 
     @abstractmethod
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
-        """Make the snapshot of snapshot_index from an older snapshot and the commands after it.
+        """Make the snapshot of snapshot_index from an older snapshot and the commands after it. Store it durably before
+        the method returns. If old_snapshot_index is None, begin with the empty state.
 
         `requests` includes the commands that process_write refused. They must not change the state here either.
         """
@@ -242,6 +255,10 @@ class RaftApp(AppBase, ABC):
         """Return the indexes of all stored snapshots. At its start, the node deletes each of these snapshots that is
         not recorded in its log store, unless they may belong to another log.
 
+        A node with a new log deletes no snapshots, and refuses to create a cluster beside them. If it joins a cluster,
+        or keeps its log in memory, it moves local snapshots to a subdirectory of `set-aside`, and leaves snapshots in a
+        bucket in place. It logs a warning in both cases. Delete these snapshots once you no longer need them.
+
         The default returns an empty list, so snapshots that a crash has left behind are not deleted.
         """
         return ()
@@ -266,6 +283,12 @@ class DiskRaftApp(RaftApp):
        or in the same step.
     2. The function that copy_snapshot() returns must sync the state up to the snapshot's index to disk. Otherwise a
     power failure could leave a state that is older than the snapshot.
+
+    At its start, the node compares the stored state with its log. If the state is missing, or older than the newest
+    snapshot, the node installs that snapshot. It does the same if the state is ahead of the log after a power failure,
+    and then gets the later entries from the leader. The only voter of a cluster raises StorageCorrupt in that case,
+    because no other node has the lost entries. If the state belongs to another log, the node raises StorageForeign:
+    restore the right state, or remove the wrong one.
     """
 
     @abstractmethod

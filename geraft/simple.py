@@ -77,7 +77,11 @@ class SimpleRaftApp(AppBase, ABC):
 
     @abstractmethod
     def snapshot(self) -> bytes:
-        """Return the state as bytes. Never called concurrently with process_write."""
+        """Return the state as bytes. Never called concurrently with process_write.
+
+        The result may be empty. A node stores an empty snapshot when it is asked for one, for example by a backup, but
+        not merely because its log has grown.
+        """
 
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
         """Copy the present state in memory, and return a function that makes the snapshot from the copy.

@@ -70,7 +70,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         process.communicate()
 
 
-def wait_until_it_answers(url: str) -> None:
+def wait_until_it_answers(url: str | urllib.request.Request) -> None:
     def answers() -> bool:
         try:
             urllib.request.urlopen(url, timeout=60).close()
@@ -83,7 +83,9 @@ def wait_until_it_answers(url: str) -> None:
 
 def test_every_example_folder_has_a_test() -> None:
     folders = {path.name for path in (ROOT / "examples").iterdir() if path.is_dir()}
-    assert folders == COMMANDS.keys() == {"three_nodes", "flask_site", "django_site", "job", "lmdb_store"}
+    assert (
+        folders == COMMANDS.keys() == {"three_nodes", "flask_site", "django_site", "django_node", "job", "lmdb_store"}
+    )
     for folder, command in COMMANDS.items():
         sources = "".join(path.read_text() for path in (ROOT / "examples" / folder).glob("*.py"))
         assert command in sources, f"no file of {folder} begins with its command"
@@ -138,6 +140,14 @@ def test_the_django_site_counts_visits_and_caches_its_report(start: Start) -> No
     pages = [browser.open(f"http://{address}/", timeout=60).read().decode() for _ in range(2)]
     assert [re.findall(r"visit (\d)", page) for page in pages] == [["1"], ["2"]]
     assert len({page.partition("report")[2] for page in pages}) == 1
+
+
+def test_django_site_with_a_raft_node_stores_a_value(start: Start) -> None:
+    (address,) = free_addresses(1)
+    start(f"{COMMANDS['django_node']} -b {address}")
+    url = f"http://{address}/tea"
+    wait_until_it_answers(urllib.request.Request(url, data=b"5", method="PUT"))
+    assert urllib.request.urlopen(url, timeout=60).read() == b"5"
 
 
 DEMO = "python examples/django_site/demo.py --orders 15"
