@@ -124,7 +124,13 @@ class RaftStorage(ABC):
     initialise(), write(), record_snapshot(), forget_snapshot(), compact() and reset() are each atomic, and need one
     sync to disk. After any error the log store accepts no more writes, because a failed sync may have lost data.
 
-    If `path` is set, to_raft_app(app) keeps the snapshots beside the log store.
+    If `path` is set, to_raft_app(app) keeps the snapshots beside the log store. If a log store on disk has no path, its
+    node does not record the name of its app, and does not join an existing cluster through the member list.
+
+    The first entry of a log has the index 1, and all indexes fit into 63 bits.
+
+    The state changes with every write. Its snapshot records can be large, because they grow with the number of client
+    sessions. To keep writes fast, you can save these records separately, with encode_snapshot and decode_snapshot.
 
     The method `recover` is optional. geraft.recovery needs it. A node that starts with an empty log store also needs
     it, if the node has a secret or joins its cluster through the member list.

@@ -50,7 +50,8 @@ def test_codec_reports_invalid_bytes_as_damage(name: str, encoded: bytes) -> Non
 
 
 def test_page_lists_every_method_with_its_parameters() -> None:
-    listed = re.findall(r"^\| `(\w+)\((.*?)\)` \|", (ROOT / "docs" / "toolkit/log-stores.md").read_text(), re.MULTILINE)
+    methods = (ROOT / "docs" / "toolkit/log-stores.md").read_text().partition("\n### Methods\n")[2]
+    listed = re.findall(r"^\| `(\w+)\((.*?)\)` \|", methods, re.MULTILINE)
     assert dict(listed) == {
         name: ", ".join(list(inspect.signature(getattr(storage.RaftStorage, name)).parameters)[1:])
         for name in (*storage.RaftStorage.__abstractmethods__, "recover")
