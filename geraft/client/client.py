@@ -90,10 +90,31 @@ class Client(ClusterMethods, RightsCalls):
     calls go through another member. The client always keeps the addresses in `seeds`, so that it can find the cluster
     through them after all members have moved.
 
+    Slow reads: a read is also sent again if its node could not start the query in time. A process that is attached to
+    the node of its machine leaves a silent node after one second. A query that waits for a lock of your app counts as
+    running. But if the app had stalled on an entry before the query began, the read moves to another member, and the
+    client avoids the stalled one for ten seconds. This applies to stale reads, to read_from="any", and to the reads of
+    an attached process on a follower. A member of release 0.7.0 or earlier reports a stall only after five seconds, and
+    a read leaves it only if the stall is half a second older than the read.
+
+    Requests for the status, and changes of the members, wait for slow nodes until their timeout. They fail at once if
+    every node refuses the connection.
+
+    Unix signal handlers: a handler may write through a client or a node. The write raises ReentrantCall if the handler
+    has interrupted one of the short steps in which a call holds a lock, and may do so if it has interrupted a query
+    that the node runs in the main thread. With geraft.db, the write raises sqlite3.OperationalError during a statement
+    of the same connection, and geraft.db.Locked during a write transaction of another connection to that database. Two
+    waits are not detected, and last until the timeout: the wait for a lock of your app, and the wait for a transaction
+    that is between two statements, if another thread or greenlet could still end it. If a handler blocks the gevent hub
+    that the node needs, the leader queues its write, but raises OutcomeUnknown. An exactly-once write, a batch or a
+    traced write raises that error only after its timeout.
+
     Choice of the cluster: if the addresses in `seeds` belong to several clusters, a new client uses the cluster that
     answers first. A node whose directory is still empty does not count. If the cluster is restored or recovered, the
     client switches permanently to the resulting cluster. It does so once that cluster has a leader, and no member of
     the former cluster answers. If you restore the same backup to the same addresses a second time, create a new client.
+    Each restore or recovery begins a new generation of the cluster, whose number is the Unix time of that event. A new
+    client chooses the latest generation that has a leader, and waits 0.1 s for seeds that are slow to answer.
     """
 
     is_node = False
@@ -260,7 +281,8 @@ class Client(ClusterMethods, RightsCalls):
         UNAVAILABLE after at most a second; with wait_for_ready=True it waits for a leader until its timeout. Closing
         the client or the channel ends calls with CANCELLED.
 
-        The channel is safe in any thread and greenlet, also in a process patched by gevent. See docs/services.md.
+        The channel is safe in any thread and greenlet, also in a process patched by gevent. It never retries a
+        call: after UNAVAILABLE, your method may or may not have run. See docs/toolkit/experimental.md.
 
         After a change of the leader, calls may go to the old leader for up to a second. Streams stay on the node
         where they began. If your gRPC method must run on the leader but is called on another node, return UNAVAILABLE:

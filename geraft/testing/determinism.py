@@ -159,7 +159,8 @@ def check_determinism(
     - The commands are replayed a second time in the same process.
     - Snapshots are saved and installed between entries. Both ways to make a snapshot are tried: copying the app's
     state, and applying logged commands to the previous snapshot (a fold).
-    - The app applies further commands before a snapshot is finished, as it does on a real node.
+    - The app applies further commands before a snapshot is finished, as it does on a real node. This finds a copy from
+    copy_snapshot or begin_snapshot that shares mutable data with the running app.
     - The disk is full at the first attempt of each command, so that a node would have to repeat the command.
     - The refused commands are left out. This finds apps that change their state before they raise Refused.
 

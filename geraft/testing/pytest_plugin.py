@@ -67,6 +67,9 @@ def patient_limits(pytestconfig: pytest.Config) -> Iterator[None]:
     """Make geraft's short time limits patient for the rest of the run, also in child processes.
 
     A test that needs one of these limits to expire names it in the marker real_limits.
+
+    With patient limits, a leader whose process exits is still replaced at once. But if the leader runs behind a proxy,
+    or on your own gRPC server, its replacement takes a minute.
     """
     from geraft.testing.patience import patient_except, using_limits
 
@@ -135,7 +138,9 @@ def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 def raft_cluster(request: pytest.FixtureRequest, tmp_path: Any) -> Iterator[Cluster]:
     """A running Cluster of `geraft serve` processes on loopback.
 
-    For another number of nodes, mark the test with `@pytest.mark.raft_cluster(size=5)`.
+    For another number of nodes, mark the test with `@pytest.mark.raft_cluster(size=5)`. The marker takes three
+    more arguments. With `linked=True`, the test can cut and slow down the links between the nodes. `patched` is the
+    number of nodes that run with gevent's monkey-patching. `options` is a list of options for `geraft serve`.
 
     Data and logs are below tmp_path, which pytest keeps for a while. The processes end with the test.
     """

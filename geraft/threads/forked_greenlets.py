@@ -11,6 +11,12 @@ began the wait, before any handler there runs, and never returns.
 
 Each greenlet must set that trace function on its own stack, as a debugger does at a breakpoint. It does so in a switch
 tracer (`greenlet.settrace`), which runs in the target of a switch before the target's own code resumes.
+
+The child parks geraft's own greenlets, including those that run the user's app, log store, snapshot repository and
+signal receivers. It also parks the greenlets and threads that this code has started, except gevent servers and the idle
+threads of a ThreadPoolExecutor. It parks any other greenlet only if that greenlet is starting a node, stopping a node
+or running a statement of geraft.db. So a task that a receiver has passed to an existing thread continues. The main
+greenlet and the greenlet that calls fork() always continue.
 """
 
 from __future__ import annotations
