@@ -7,6 +7,14 @@ A plugin should use only documented names of geraft. For a signal that older rel
 "snapshot_created", None)`. A signal receiver may write with node.apply. That call blocks until a majority has answered,
 so the receiver gets its next signals late.
 
+`geraft --help` describes a plugin's command with the first sentence of its function's docstring, which it reads without
+importing the plugin. If the module of the entry point does not define that function with a docstring, the help shows
+the description of the package.
+
+A forked child inherits the receivers, and does not call the hooks again. So if gunicorn's master opens the node with
+--preload, a signal arrives in the master, and in each worker that has called the node. With the process role "spawn",
+the node process calls the hooks too.
+
 `geraft serve` finds the log stores and snapshot repositories of plugins by name. In your own program, pass the log
 store to RaftNode and the repository to to_raft_app yourself. geraft.web.readiness runs the health checks of plugins, so
 these checks affect the readiness pages of geraft-flask and geraft-django.
