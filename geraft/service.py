@@ -7,7 +7,8 @@
     node.start()
     run_in_grpc(server.start)
 
-docs/services.md has a complete example. In a process without gevent's patches, run_in_grpc just calls the function.
+docs/toolkit/experimental.md has a complete example. In a process without gevent's patches, run_in_grpc just calls the
+function.
 """
 
 from __future__ import annotations

@@ -170,7 +170,9 @@ class RaftHost(ProcessBound):
         """Listen on the port. Blocks until the port is open. Start each node by its own start().
 
         groups: the groups that the host will run. The endpoint `/ready` answers with HTTP status 503 until all these
-        groups are ready, including the groups whose nodes have not started yet.
+        groups are ready, including the groups whose nodes have not started yet. It also checks every other group whose
+        node you have started. It stops checking a group when you stop its node, remove that node from its cluster, or
+        call forget(). But stopping a node that has failed does not make the host ready.
 
         Raises AddressInUse, ConfigError and GrpcHubTaken. The host then releases its port and can't be started again.
         """
@@ -287,7 +289,8 @@ class RaftHost(ProcessBound):
 
     def forget(self, group: str) -> None:
         """Stop the group's node, if it runs, and remove it from the host. Keeps the node's log store. It is not an
-        error if the host has no node of the group.
+        error if the host has no node of the group. Call this method before you create a new node in place of a stopped
+        one.
 
         After this call, the host ignores the group when it reports whether it is ready. Blocks at most
         Config.stop_timeout_seconds.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -12,6 +11,7 @@ from pathlib import Path
 import pytest
 from cluster_stories import KEEPS_LEADER, NEVER_SECONDS, make_impatient, tune
 from host_processes import end_program, line_of, start_program
+from manual_pages import readme_code
 
 from geraft.client import Client
 from geraft.kv import decode_pairs, decode_value, get, list_pairs
@@ -237,7 +237,8 @@ def test_membership_changes_of_one_group_leave_the_others_unchanged(tmp_path: Pa
 
 @pytest.mark.extended
 def test_documented_program_for_groups_works(tmp_path: Path) -> None:
-    (code,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "toolkit/experimental.md").read_text(), re.DOTALL)
+    code = readme_code("RaftHost(", ROOT / "docs" / "toolkit/experimental.md")
+    (tmp_path / "counter.py").write_text(readme_code("# counter.py", ROOT / "docs" / "toolkit/state-machine.md"))
     program = tmp_path / "program.py"
     program.write_text(code)
     members = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))

@@ -1,14 +1,14 @@
-"""The program of docs/services.md: a user's own service and a node on one port, in three processes."""
+"""A program of docs/toolkit/experimental.md: a user's own service and a node on one port, in three processes."""
 
 from __future__ import annotations
 
-import re
 import time
 from pathlib import Path
 
 import grpc
 import pytest
 from host_processes import Process, end_program, line_of, start_program
+from manual_pages import readme_code
 
 from geraft.client import Client
 from geraft.testing.cluster import free_addresses, wait_until
@@ -33,8 +33,8 @@ def add(address: str, number: int) -> int:
 
 @pytest.mark.real_limits("member_patience_seconds")  # over gRPC, only its silence shows that a leader has ended
 def test_three_processes_one_of_them_patched(tmp_path: Path) -> None:
-    codes = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "services.md").read_text(), re.DOTALL)
-    (code,) = [code for code in codes if "make_raft_service" in code]
+    code = readme_code("make_raft_service", ROOT / "docs" / "toolkit/experimental.md")
+    (tmp_path / "counter.py").write_text(readme_code("# counter.py", ROOT / "docs" / "toolkit/state-machine.md"))
     program = tmp_path / "counter_server.py"
     program.write_text(code.replace(", timeout_seconds=5.0", ""))  # the default is patient
     members = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
