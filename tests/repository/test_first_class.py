@@ -70,8 +70,8 @@ print(visits, structures.queue("mails").qsize(), structures.dict("balances").get
 structures.node.take_snapshot()
 """
 GUIDES = {
-    "plugins/geraft-django/README.md": (DJANGO, "", '"APP": "state.Shop"', "store(Shop)"),
-    "plugins/geraft-flask/README.md": (FLASK, "shop = Geraft(app)", "shop = Geraft(app, Shop)", "shop.object"),
+    "docs/sites/django.md": (DJANGO, "", '"APP": "state.Shop"', "store(Shop)"),
+    "docs/sites/flask.md": (FLASK, "shop = Geraft(app)", "shop = Geraft(app, Shop)", "shop.object"),
     "docs/data/structures.md": (SCRIPT, "Structures", "Shop", "structures"),
 }
 """For each guide: the site, its setting before and after the change, and the expression for its object."""

@@ -41,6 +41,9 @@ class ViewLock(Lock):
 class CacheLock(ViewLock):
     """A lock without a timeout: it is held until it is released, or until lease_seconds after its holder has died.
 
+    Waiters get the lock in the order of their arrival, and before the waiters for a lock with a timeout. Within the
+    holder's process, any lock object for the same key can release the lock.
+
     blocking, blocking_timeout: the defaults of acquire(), which also apply to a `with` block.
     thread_local: whether only the thread that has acquired the lock owns it.
     """

@@ -55,6 +55,11 @@ class GeraftMiddleware:
     Put it first in MIDDLEWARE. It then also handles the exceptions of other middlewares, such as the session
     middleware, and its read-your-writes cookie covers their writes. It answers the readiness page itself, so that no
     session, login, redirect or rate limit applies to that page. It also writes the fills of caches with BATCH_FILLS.
+
+    The middleware reports the statuses 503 and 504, a lost lock, and each request that was only partly done. It sends
+    got_request_exception, and logs an error to django.request.geraft. Under Django's test client, the error of a view
+    sends no signal, so try your error tracker on a running server. Within 10 minutes, a process reports 3 requests with
+    status 503 and 10 with each other status, for each class of errors. It logs further failures as warnings.
     """
 
     sync_capable = True

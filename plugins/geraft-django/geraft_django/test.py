@@ -22,6 +22,11 @@ class GeraftTestMixin:
 
     The writes of a test are undone at its end; those of setUpTestData stay for all tests of the class. Time passes only
     by pass_time.
+
+    To simulate an outage, set `self.cluster.unreachable = NoLeader("cut off")`, with the class from geraft.errors.
+    Every call to the cluster then raises that exception.
+
+    Without the mixin, the items of caches expire in real time, which tools such as freezegun do not affect.
     """
 
     cluster: MemoryCluster[Any]

@@ -304,13 +304,17 @@ def test_checks_warn_about_what_does_not_suit_several_machines(changed: dict[str
             assert {one.id for one in run_checks(tags=["geraft"])} == warnings
 
 
-README = (Path(__file__).resolve().parents[1] / "README.md").read_text()
-EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+GUIDE = "docs/sites/django.md"
+
+
+def examples_of(page: str) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", (Path(__file__).resolve().parents[3] / page).read_text(), re.DOTALL)
 
 
 @pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
-def test_settings_in_the_readme_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
-    code = "".join(code for code in EXAMPLES if code.startswith("# settings.py"))
+@pytest.mark.parametrize("page", [GUIDE, "plugins/geraft-django/README.md"])
+def test_documented_settings_are_valid(monkeypatch: pytest.MonkeyPatch, page: str) -> None:
+    code = "".join(code for code in examples_of(page) if code.startswith("# settings.py"))
     given: dict[str, Any] = {}
     exec(code, {"BASE_DIR": Path("/srv/site")}, given)
     assert "geraft_django" in given.pop("INSTALLED_APPS")
@@ -321,12 +325,12 @@ def test_settings_in_the_readme_are_valid(monkeypatch: pytest.MonkeyPatch) -> No
         assert run_checks() == []
 
 
-def test_views_in_the_readme_work(cluster: Any) -> None:
-    names: dict[str, Any] = {"__name__": "views", "html": "<p>"}
-    for code in EXAMPLES:
+def test_views_in_the_guide_work(cluster: Any) -> None:
+    names: dict[str, Any] = {"__name__": "views"}
+    for code in examples_of(GUIDE):
         if not code.startswith("# settings.py"):
             exec(code, names)
-    assert cache.get("greeting") == "<p>" and store().dict("accounts")["ann"] == 5
+    assert (store().dict("accounts")["ann"], store().queue("mails").qsize()) == (5, 1)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The settings in the plugin's README, on three machines: cache, sessions and locks survive the loss of each."""
+"""The settings in docs/sites/django.md, on three machines: cache, sessions and locks survive the loss of each."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # starts three processes and kills each of them
 
-README = Path(__file__).resolve().parents[1] / "README.md"
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "sites/django.md"
 SECRET = new_secret()
 IDS = ("n1", "n2", "n3")
 BEFORE = """
@@ -104,8 +104,8 @@ class Machine:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Path]:
-    """Directory of a site with the settings in the README; only the addresses differ."""
-    blocks = [code for code in README.read_text().split("```") if code.startswith("python\n# settings.py")]
+    """Directory of a site with the settings in the guide; only the addresses differ."""
+    blocks = [code for code in GUIDE.read_text().split("```") if code.startswith("python\n# settings.py")]
     settings = "".join(block.removeprefix("python\n") for block in blocks).replace("..., ", "")
     assert '"/var/lib/shop/n1"' in settings
     settings = settings.replace('"/var/lib/shop/n1"', 'BASE_DIR / os.environ["NODE"]')

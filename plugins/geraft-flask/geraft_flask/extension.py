@@ -46,6 +46,12 @@ class Geraft(Generic[Object]):
 
     Each worker of a web server opens the object once the site is loaded. Other processes open it at its first use.
     The site may use its database and caches before it has the extension, unless `make` is a class of your own.
+
+    The extension turns geraft's errors into HTTP responses, even if SQLAlchemy has wrapped them. Your own error
+    handlers take precedence. It reports the statuses 503 and 504, a lost lock, and each request that was only partly
+    done: it sends got_request_exception, and logs an error to app.logger. Within 10 minutes, a process reports 3
+    requests with status 503 and 10 with each other status, for each class of errors. It logs further failures as
+    warnings.
     """
 
     @overload
@@ -108,6 +114,9 @@ class Geraft(Generic[Object]):
                 assert app.test_client().post("/visits").text == "1"
 
         The cluster is empty at first, and its time passes only by pass_time.
+
+        To simulate an outage, set `cluster.unreachable = NoLeader("cut off")`, with the class from geraft.errors. Every
+        call to the cluster then raises that exception.
         """
         from geraft.testing.memory import MemoryCluster
 

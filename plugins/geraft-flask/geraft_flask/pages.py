@@ -24,6 +24,9 @@ pages = Blueprint("geraft", __name__, url_prefix="/geraft")
 - `/geraft/health` responds with 200 while the process runs.
 - `/geraft/status` responds with the status of the node, as JSON.
 - `/geraft/metrics` responds with the metrics for Prometheus. It needs geraft-prometheus.
+
+The first two pages are answered before Flask opens the session or runs your request hooks. The other two are ordinary
+views, to which your hooks apply.
 """
 
 

@@ -44,6 +44,8 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
     """A storage for the package `limits` that keeps its counters in the cluster. It supports the strategies
     fixed-window and sliding-window-counter.
 
+    It needs `limits` 2.8 or later, and 4.1 or later for sliding-window-counter.
+
     store: the Structures object that holds the counters, by default the object of the current site.
     name: the name of the cache that holds the counters.
     """

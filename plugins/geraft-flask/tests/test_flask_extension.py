@@ -296,10 +296,7 @@ def test_cookie_has_the_attributes_of_the_session_cookie() -> None:
     assert asked == [cluster.index], "the mark that the old key has signed counts"
 
 
-def test_the_examples_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for named in ("flask_caching", "flask_limiter", "flask_session"):
-        pytest.importorskip(named)
-
+def test_the_examples_of_the_guide_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Bank(geraft.ReplicatedObject):
         def __init__(self) -> None:
             self.balances: dict[str, int] = {}
@@ -316,7 +313,7 @@ def test_the_examples_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.Mon
         monkeypatch.setenv(f"{prefix}_LISTEN", free_addresses(1)[0])
         monkeypatch.setenv(f"{prefix}_TIMEOUT_SECONDS", "60")
     names: dict[str, Any] = {"__name__": "wall", "Bank": Bank}
-    page = (Path(__file__).resolve().parent.parent / "README.md").read_text()
+    page = (Path(__file__).resolve().parents[3] / "docs" / "sites/flask.md").read_text()
     try:
         for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
             if not code.startswith(("# board.py", "# state.py")):  # see test_flask_manual.py and test_first_class.py
@@ -329,3 +326,18 @@ def test_the_examples_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.Mon
     finally:
         for name in {"geraft", "bank"} & names.keys():
             names[name].stop()
+
+
+def test_the_example_of_the_readme_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("geraft.opening.by_name", {})  # a node process can't import the local types of other tests
+    monkeypatch.setenv("GERAFT_LISTEN", free_addresses(1)[0])
+    monkeypatch.setenv("GERAFT_TIMEOUT_SECONDS", "60")
+    page = (Path(__file__).resolve().parent.parent / "README.md").read_text()
+    (code,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    names: dict[str, Any] = {"__name__": "wall"}
+    exec(code, names)
+    try:
+        assert names["app"].test_client().post("/visits").text == "1"
+    finally:
+        names["geraft"].stop()
