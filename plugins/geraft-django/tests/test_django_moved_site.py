@@ -18,7 +18,8 @@ from geraft.node.spawning import wait_until_unused_process_ends
 from geraft.opening import storage_in
 from geraft.testing.cluster import free_addresses
 
-GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "sites/move-in.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs" / "sites/move-in.md").read_text()
+(GUIDE,) = [section for section in PAGE.split("\n## ") if section.startswith("Django\n")]
 SETTINGS = "".join(re.findall(r"```python\n# settings.py\n(.*?)```", GUIDE, re.DOTALL))
 
 LOG_IN = """

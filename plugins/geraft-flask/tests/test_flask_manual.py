@@ -1,4 +1,4 @@
-"""The complete site of the README, and the steps of docs/move-a-flask-site.md."""
+"""The complete site of docs/sites/flask.md, and the steps for Flask of docs/sites/move-in.md."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from geraft.testing.cluster import free_addresses
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 pytestmark = pytest.mark.slow
 
-PLUGIN = Path(__file__).resolve().parent.parent
+PAGES = Path(__file__).resolve().parents[3] / "docs" / "sites"
 MODELS = """
 from flask_sqlalchemy import SQLAlchemy
 
@@ -66,8 +66,9 @@ INSERT INTO alembic_version VALUES ('head');
 @pytest.fixture
 def python(tmp_path: Path) -> Iterator[Callable[..., str]]:
     """A function that runs Python beside the files of both pages, and returns its output."""
-    for page in (PLUGIN / "README.md", PLUGIN.parent.parent / "docs" / "move-a-flask-site.md"):
-        for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page.read_text(), re.DOTALL):
+    (steps,) = [text for text in (PAGES / "move-in.md").read_text().split("\n## ") if text.startswith("Flask\n")]
+    for text in ((PAGES / "flask.md").read_text(), steps):
+        for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
             (tmp_path / name).write_text(code)
     variables = {"GERAFT_DIRECTORY": str(tmp_path / "n1"), "GERAFT_LISTEN": free_addresses(1)[0], "SECRET_KEY": "key"}
     yield lambda *arguments: subprocess.check_output(
