@@ -49,6 +49,8 @@ def _import(call: SiteCall, directory: Path, database: str, bytes_max: str) -> N
 
     The command replaces no file, and may be run again.
 
+    The import keeps the modification times, and needs a majority of the nodes. The site may be running or stopped.
+
     \b
     Example
       flask geraft import-media instance/uploads
@@ -89,6 +91,9 @@ def _export(
     """Write the uploaded files into DIR: all of them, or the named files and directories.
 
     The command replaces no file, and may be run again.
+
+    All files are exported as of one moment, with their modification times and the permissions of your umask. A killed
+    export may leave a file .geraft-*.temporary behind. --at needs space in the temporary directory.
 
     \b
     Example

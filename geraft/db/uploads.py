@@ -252,7 +252,11 @@ class Upload(io.RawIOBase):
         self.id, self.size, self.modified = rows[0]
 
     def headers(self) -> dict[str, str]:
-        """Return HTTP headers that let a browser display or download the file, without running scripts in the file."""
+        """Return HTTP headers that let a browser display or download the file, without running scripts in the file.
+
+        Images, plain text, CSS and subtitles are displayed in a sandbox. PDF, audio and video are displayed without
+        one. All other files are downloaded.
+        """
         kind, encoding = mimetypes.guess_type(f"/{self.path}")  # without the slash, "data:..." would count as a URL
         if encoding or not kind or not _DISPLAYED_TYPES.fullmatch(kind):
             kind = "application/octet-stream"  # browsers download it, and refuse it as a script

@@ -4,6 +4,9 @@ fills are buffered in the request, and then written together as one log entry.
 The nodes may drop a fill, but an invalidation must never be dropped, and it can look like a fill: Flask-Caching reads a
 version key and then sets it. So sets wait only in a request that has nothing to invalidate, which is a GET or HEAD
 request that has written to nothing but caches. See docs/internals/hazards.md, rule 38.
+
+Any other write sends the waiting fills first. A set during a streamed response never waits. In rare cases, the deletion
+of another key also makes the nodes drop a fill.
 """
 
 from __future__ import annotations

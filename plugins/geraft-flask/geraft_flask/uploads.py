@@ -42,6 +42,9 @@ def path(
 
     The path of a missing file can be neither read nor created. A name with the component ".." is invalid, as in `send`.
 
+    The copy of a deleted upload stays until its space is needed. To remove all copies, stop the site, run `chmod -R
+    u+w` on the folder geraft-uploads-UID, and delete it.
+
     copies_directory: a local directory for the copies. Raises ConfigError if it lies in a static folder.
     copies_bytes_max: the total size above which the least recently used copies are removed.
     """
@@ -61,6 +64,10 @@ def send(name: str) -> Response:
 
     The function checks no permissions. A name with the component ".." is invalid here, so that it can't leave the
     folder with which it begins.
+
+    A URL with the component "." also becomes a 404. The response has an ETag, and browsers revalidate the file at each
+    use unless you add a Cache-Control header. Each 512 KiB costs a round trip to the leader, except with the
+    consistency "lease".
     """
     # In a URL, "." could pass for the name of a folder. Browsers never send it, but the site's own names may have it.
     if ".." in os.fspath(name).split("/") or "." in request.path.split("/"):

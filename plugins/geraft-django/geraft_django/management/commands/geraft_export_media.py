@@ -14,7 +14,11 @@ from geraft_django.own_databases import databases_of_uploads
 
 
 class Command(BaseCommand):  # type: ignore[misc]
-    help = "Write the uploaded files into DIR. It replaces no file, and may be run again."
+    help = (
+        "Write the uploaded files into DIR. It replaces no file, and may be run again. All files are exported as of"
+        " one moment, with their modification times and the permissions of your umask. A killed export may leave a"
+        " file .geraft-*.temporary behind. --at needs space in the temporary directory."
+    )
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:

@@ -9,7 +9,10 @@ from django.core.management.base import BaseCommand, CommandError
 
 
 class Command(BaseCommand):  # type: ignore[misc]
-    help = "Copy the files of DIR into the default storage. It replaces no file, and may be run again."
+    help = (
+        "Copy the files of DIR into the default storage. It replaces no file, and may be run again. The import keeps"
+        " the modification times, and needs a majority of the nodes. The site may be running or stopped."
+    )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("directory", metavar="DIR", nargs="?", help="By default MEDIA_ROOT.")
