@@ -153,6 +153,11 @@ def open(
 
     The call blocks until it has started the node, or has found the process that runs the node. It does not wait for a
     leader. Raises the errors of RaftNode and RaftNode.start.
+
+    With role="spawn", the node process inherits the interpreter, sys.path, environment, user and resource limits of the
+    process that starts it, and an error of its start is raised there. It logs to node.log in the data directory, and
+    renames that file to node.log.1 at 10 MiB. logrotate needs to send no signal, because the process opens the new file
+    within a second. Use `delaycompress` to keep the lines of that second, and let the site's user own the new file.
     """
     if not os.fspath(directory):
         raise ConfigError('directory is an empty string: pass a path, or "." for the current directory')

@@ -55,6 +55,10 @@ def begin_request(description: str = "") -> None:
     - geraft.web.answer_to detects whether a failed request may have changed data, and is unsafe to retry.
     - Calls fail quickly if this machine's node has already had no leader for longer than their timeout.
 
+    A call still gets its whole timeout if it begins within 3 seconds after the node has lost its leader, or if the node
+    is a learner. Reads with the consistency "stale" need no leader. A wait for a lock or a queue continues if its
+    timeout is longer than the site's TIMEOUT_SECONDS.
+
     description: the HTTP method and the path, such as "POST /orders/". Warnings about slow transactions show this text.
     """
     _request.set(WebRequest(description))

@@ -2,6 +2,9 @@
 so that the machines may start in any order.
 
 Many sites query while they load, and a web server ends if its site fails to load.
+
+Management commands and task workers wait too. gunicorn does not apply its --timeout to a waiting worker, and SIGTERM
+ends that worker's wait. A worker of uvicorn or Celery finishes the wait before it exits.
 """
 
 from __future__ import annotations

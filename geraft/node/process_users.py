@@ -9,6 +9,18 @@ it counts only while no web server is present, so a forgotten shell keeps no old
 
 A container or systemd kills the node process as soon as the site has ended. So the node process lists its last users in
 its record until it has stopped, or has saved what a stop would save, and a leaving process waits for that.
+
+What the node process does then depends on the last user:
+
+- After a worker of a gunicorn that stops, it saves its backup and snapshot, transfers leadership, and exits.
+- After a worker that gunicorn reloads or recycles, it does none of this, and waits RELOAD_SECONDS for a new worker.
+- After a worker of a server whose reload looks like a stop, it saves, but keeps its leadership, and waits
+  LINGER_SECONDS. If it is killed meanwhile, the other nodes must elect a leader. Such servers are uWSGI, mod_wsgi and
+  hypercorn, and uvicorn with --limit-max-requests or --reload. So is gunicorn with --user or --reuse-port, on a system
+  other than Linux, or with a site that has no plugin and opens its node in a thread.
+- After any other process, it saves, transfers leadership, and waits LINGER_SECONDS for a new user.
+
+A process with the role "attach" is never a user.
 """
 
 from __future__ import annotations

@@ -181,7 +181,7 @@ def test_django_management_command_starts_no_node(tmp_path: Path, node_address: 
     )
     assert done.returncode == 0, done.stderr
     assert "no issues" in done.stdout
-    assert not (tmp_path / "n1").exists()
+    assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.slow

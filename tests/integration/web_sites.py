@@ -20,21 +20,107 @@ from geraft.testing.fork_server import ForkedProcess
 
 ROOT = Path(__file__).resolve().parents[2]
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "shop_settings"}
+MORE_FILES = {
+    "site_for_all.py": """\
+from flask import Flask
+
+import geraft
+from bank import Bank
+
+app = Flask(__name__)
+bank = geraft.open("n1", Bank, id="n1", members={"n1": "127.0.0.1:7001"})
+
+
+@app.post("/deposit/<int:cents>")
+def deposit(cents):
+    return str(bank.deposit(cents))
+
+
+@app.get("/balance")
+def balance():
+    return str(bank.balance())
+""",
+    "site_of_notes.py": """\
+import geraft
+from flask import Flask, abort, request
+from geraft.errors import NothingHappened, OutcomeUnknown
+
+class Notes(geraft.ReplicatedObject):
+    def __init__(self): self.notes = {}
+    @geraft.command
+    def write(self, name: str, text: bytes) -> None:
+        if not isinstance(name, str) or not isinstance(text, bytes):
+            raise geraft.Refused("the name must be a string, and the text must be bytes")
+        self.notes[name] = text
+    @geraft.query
+    def read(self, name: str) -> bytes | None: return self.notes.get(name)
+
+app = Flask(__name__)
+notes = geraft.open("n1", Notes, id="n1", members={"n1": "127.0.0.1:7001"}).with_options(timeout_seconds=2.0)
+
+@app.put("/<name>")
+def write(name):
+    try:
+        notes.write(name, request.data)
+    except NothingHappened:
+        abort(503, "not written: try again")
+    except OutcomeUnknown:
+        abort(504, "it may still be written: look before you try again")
+    return "", 204
+
+@app.get("/<name>")
+def read(name):
+    text = notes.read(name)
+    return text if text is not None else abort(404)
+""",
+    "serve_pywsgi.py": """\
+from gevent import monkey
+
+monkey.patch_all()
+
+from gevent.pywsgi import WSGIServer
+
+from site_for_all import app
+
+WSGIServer(("127.0.0.1", 8000), app).serve_forever()
+""",
+    "tasks.py": """\
+import geraft_jobs.celery
+from celery import Celery
+
+import geraft
+from bank import Bank
+
+app = Celery("tasks", broker="geraft:///srv/bank/broker")
+app.conf.broker_transport_options = {"members": "broker=127.0.0.1:7002"}
+bank = geraft.open("n1", Bank, id="n1", members={"n1": "127.0.0.1:7001"})
+
+
+@app.task
+def deposit(cents):
+    bank.deposit(cents)
+""",
+}
+"""Programs for the setups that docs/sites/web-servers.md describes without an example."""
 
 
 def write_files_of_the_page(directory: Path) -> str:
     """Write the example sites as files, with a free address for the node. Returns that address.
 
-    They are in docs/sites/web-servers.md, and in the section on web servers of docs/toolkit/state-machine.md.
+    They are in docs/sites/web-servers.md, in the section on web servers of docs/toolkit/state-machine.md, in
+    examples/django_node, and in MORE_FILES.
     """
     (address,) = free_addresses(1)
     page = (ROOT / "docs" / "sites/web-servers.md").read_text()
     sections = (ROOT / "docs" / "toolkit/state-machine.md").read_text().split("\n## ")
     (section,) = [text for text in sections if text.startswith("Run a node in a web server\n")]
+    files = MORE_FILES | {file.name: file.read_text() for file in (ROOT / "examples" / "django_node").glob("*.py")}
     for code in re.findall(r"```python\n(.*?)```", page + section, re.DOTALL):
         name = re.match(r"# (\w+\.py)\n", code)
         assert name is not None, "each example begins with the name of its file"
-        (directory / name[1]).write_text(code.replace("127.0.0.1:7001", address))
+        files[name[1]] = code
+    for file_name, code in files.items():
+        (directory / file_name).write_text(code.replace("127.0.0.1:7001", address))
     return address
 
 
