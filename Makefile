@@ -131,7 +131,9 @@ bench-pages: $(VENV)/peers ## Whole pages under gunicorn, compared with PostgreS
 	$(BIN)/python benchmarks/pages.py $(ARGS)
 	$(if $(ARGS),,$(BIN)/python benchmarks/reads_beside_writes.py)
 
-reference: | $(VENV)/made ## Generate docs/reference from the docstrings
+reference: | $(VENV)/made ## Generate docs/reference from the docstrings and the help of the commands
+	@$(BIN)/python -c "import geraft_audit, geraft_jobs, geraft_web" 2>/dev/null || \
+		PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e . $(PLUGINS)
 	$(BIN)/python -m tools.reference
 
 docs: $(VENV)/docs ## The manual as HTML, in build/docs

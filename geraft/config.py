@@ -87,21 +87,21 @@ def _tunable(default: float, *, cluster: bool = False, may_be_zero: bool = False
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Settings of one node. docs/configuration.md lists them, and marks those that RaftNode.tune can't change.
+    """Settings of one node.
 
     Times are in seconds, sizes in bytes. The heartbeat interval and the election timeout must be equal on all nodes of
-    a cluster.
+    a cluster. RaftNode.tune can change all settings that docs/reference/settings.md does not mark with "start".
     """
 
     heartbeat_interval_seconds: float = _tunable(0.1, cluster=True)
-    """Interval at which a leader sends heartbeats to each follower.
+    """Time between two heartbeats of the leader. The value may be at most a quarter of the election timeout.
 
     While there is nothing to replicate, the leader uses twice the heartbeat interval, but at most a quarter of the
-    election timeout. On a slow network, raise heartbeat_interval_seconds to at most a quarter of the election timeout.
+    election timeout. On a slow network, raise the interval.
     """
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
-    """Minimum time after the last message of its leader before a follower starts an election. Read leases and exclusive
-    leases depend on it.
+    """Minimum time without a message of its leader before a follower starts an election. Raise it for slow networks.
+    Read leases and exclusive leases depend on it.
 
     With an election timeout below 1 s, a busy Python interpreter may cause needless elections. A leader steps down if
     it has not reached a majority for the election timeout plus acceptable_pause_seconds. For "lease" reads or an
@@ -110,26 +110,30 @@ class Config:
     hold an election at once. They do not do so if that process has ended three times within ten election timeouts.
     """
     phi_threshold: float = _tunable(8.0)
-    """How sure a follower must be before it suspects that the leader has failed. The value is a threshold for phi, the
-    output of the phi accrual failure detector.
+    """How sure a follower must be that the leader has failed. Higher values cause fewer needless elections, but detect
+    failures later.
 
-    A follower estimates the probability p that a working leader would stay silent for as long as its leader has. Phi is
-    `-log10(p)`, so a phi of 8 means a probability of one in 100 million.
+    The value is a threshold for phi, the output of the phi accrual failure detector. A follower estimates the
+    probability p that a working leader would stay silent for as long as its leader has. Phi is `-log10(p)`, so a phi of
+    8 means a probability of one in 100 million.
     """
     phi_deviation_min_seconds: float = _tunable(0.1)
-    """Minimum standard deviation assumed for the arrival times of heartbeats, however regular they were."""
+    """A follower assumes that the arrival times of heartbeats vary by at least this standard deviation, however regular
+    they were."""
     acceptable_pause_seconds: float = _tunable(0.5)
-    """Pause between heartbeats that does not count as a failure of the leader: a garbage collection, a busy
-    interpreter."""
+    """Additional delay of heartbeats that a follower tolerates, such as that of a garbage collection or a busy
+    interpreter. Raise it if high load causes elections."""
     clock_drift_max: float = _tunable(0.1)
-    """Greatest difference in speed between the clocks of two nodes, as a fraction. Read leases and exclusive leases are
+    """How much the clock speeds of two machines may differ. 0.1 means 10 %. Read leases and exclusive leases are
     shortened by this fraction."""
     append_bytes_max: int = _tunable(1 * MIB)
-    """Maximum size of one AppendEntries message. A single larger entry is sent alone."""
+    """How many bytes of entries the leader puts into one message. A larger entry is sent alone."""
     inflight_messages_max: int = _tunable(64)
-    """Maximum number of unacknowledged AppendEntries messages per peer."""
+    """How many messages the leader sends to a member before it waits for a reply. Raise it for networks with high
+    latency."""
     inflight_bytes_max: int = _tunable(32 * MIB)
-    """Maximum number of unacknowledged bytes of AppendEntries per peer. One message may exceed it."""
+    """How many bytes the leader sends to a member before it waits for a reply. A single message may exceed the
+    limit."""
     uncommitted_bytes_max: int = _tunable(128 * MIB)
     """Maximum total size of the writes that wait for a majority. Beyond it, the leader refuses new writes.
 
@@ -137,12 +141,12 @@ class Config:
     back commands over 64 KiB, so that small commands can overtake them.
     """
     cache_bytes_max: int = _tunable(8 * MIB)
-    """Size of the cache that holds the newest stored entries. The node takes entries from this cache to send them to
-    other members and to apply them."""
+    """How many bytes of the newest entries a node keeps in memory, to send them to other members and to apply them.
+    This is not your site's cache."""
     apply_bytes_max: int = _tunable(8 * MIB)
-    """Maximum size of the committed entries that are passed to the app's thread at a time."""
+    """How many bytes of committed entries the node passes to the state machine at a time."""
     command_bytes_max: int = _tunable(0, may_be_zero=True)
-    """Maximum size of one command; 0 for the largest that fits into a message."""
+    """Maximum size of a command, up to 900 MiB. 0 allows any command that fits into a message."""
     message_bytes_max: int = _fixed(MESSAGE_BYTES)
     """Maximum size of a message between processes, which limits the size of a command.
 
@@ -153,9 +157,12 @@ class Config:
     messages between members have their own limit, which is the larger of 256 MiB and message_bytes_max. Together, the
     oversized entries take at most twice that limit in a node's memory. Over gRPC, however, message_bytes_max limits all
     messages. If a member must receive oversized entries over gRPC, set its message_bytes_max to 268435456 (256 MiB).
+
+    To raise message_bytes_max in a running cluster, restart the nodes with the new value, one at a time. Until all
+    nodes have restarted, the leader accepts only commands that are small enough for every member.
     """
     client_streams_max: int = _fixed(512)
-    """Maximum number of clients that a node serves at the same time. Further clients are referred to another member.
+    """Maximum number of clients with calls in progress. Further clients are referred to another member.
 
     If clients use certificates, a single client can't take all connections. The last eighth of client_streams_max is
     reserved for clients that hold less than half of client_streams_max. In a process that gevent has not patched, each
@@ -173,30 +180,33 @@ class Config:
     HTTP answers up to 16 KiB are exempt.
     """
     apply_retry_seconds: float = _tunable(0.1)
-    """Pause after the first exception of process_write. It doubles with each further one."""
+    """Pause before the node retries a call of process_write or install_snapshot that has raised. It doubles with each
+    retry."""
     apply_retry_max_seconds: float = _tunable(10.0)
-    """Longest pause after an exception of process_write."""
+    """Longest pause between two retries of process_write or install_snapshot."""
     apply_stuck_seconds: float = _tunable(30.0, may_be_zero=True)
-    """Time for which the leader's app may be stuck at one entry; 0 for no limit.
-
-    If the leader's app has been unable to apply an entry for apply_stuck_seconds, the leader transfers leadership to a
-    voter whose app is not stuck.
-    """
+    """If the leader's state machine is stuck at one entry for this long, leadership moves to a voter that is not stuck.
+    0 means no limit."""
     compaction_log_bytes: int = _tunable(16 * MIB, may_be_zero=True)
-    """Growth of the log, in bytes, that triggers a snapshot.
+    """How much the log must grow, at least, before the next snapshot. With 0, only the state machine asks for
+    snapshots.
 
     If the last snapshot is larger than compaction_log_bytes, the log has to grow by the size of that snapshot to
-    trigger the next one. If the setting is 0, only the app decides when a snapshot is made.
+    trigger the next one.
+
+    With a lower value, a node makes snapshots more often. It then starts faster, because it has fewer log entries to
+    apply again. With a higher value, the nodes keep a longer log. A stopped node can then miss more writes, and still
+    catch up without fetching a whole snapshot.
     """
     compaction_interval_seconds: float = _tunable(0.0, may_be_zero=True)
-    """Interval at which the app's fold_snapshot is called, in addition to the app's own snapshot requests; 0 for
-    never.
+    """Interval at which the node makes a snapshot, in addition to those that the state machine asks for. 0 disables
+    these snapshots.
 
-    Leave compaction_interval_seconds at 0 if the app makes its snapshots with copy_snapshot().
+    The node calls fold_snapshot if the state machine folds (docs/toolkit/snapshots.md). Leave the setting at 0 if the
+    state machine makes its snapshots with copy_snapshot().
     """
     trailing_entries: int = _tunable(10_000, may_be_zero=True)
-    """Number of entries that stay in the log although the newest snapshot covers them, for followers that lag a
-    little.
+    """How many entries from before the newest snapshot stay in the log, so that slow followers can catch up.
 
     The node keeps only as many trailing entries as fit into cache_bytes_max. It also keeps the entries that an absent
     member lacks while they cost less than a snapshot, unless this setting is below its default. A follower that needs
@@ -209,15 +219,16 @@ class Config:
     feed_log_bytes_max start again from a snapshot.
     """
     compact_bytes_max: int = _tunable(1 * MIB)
-    """Bytes removed from the log in one step of compaction. Writes go on between two steps."""
+    """How much of the log a node deletes in one step. Writes continue between the steps."""
     state_check_entries: int = _tunable(1000, may_be_zero=True)
-    """Number of entries between two comparisons of the nodes' states, if the app has a state_hash; 0 for never.
+    """Number of entries between two checks that all nodes have the same state, if the state machine has a state_hash. A
+    check also follows each restart of a member. 0 disables the checks.
 
     Only the leader's state_check_entries is used. The nodes also compare replicated objects that have no state_hash
     method, and the value 0 turns that comparison off too.
     """
     leader_priority: int = _tunable(0, may_be_zero=True)
-    """Priority of this node for leadership, from 0 to 1000.
+    """Preference for this node as the leader, from 0 to 1000. Leadership moves to the voter with the highest value.
 
     A leader transfers leadership to a voter of higher priority as soon as that voter has the whole log. Leadership
     moves for this reason at most once in ten election timeouts, and never if all nodes have the same priority.
@@ -228,23 +239,25 @@ class Config:
     A write to the log store that exceeds its time limit counts as failed: the node gives up leadership and stops.
     """
     disk_reserve_bytes: int = _tunable(0, may_be_zero=True)
-    """Free space on the node's disk below which writes that add data raise DiskFull.
+    """Disk space that the node keeps free: below it, writes that add data raise DiskFull. With 0, the size of the disk
+    determines the amount. The setting also limits fetched snapshots (docs/operations/disks.md).
 
     If disk_reserve_bytes is 0, the reserve is a tenth of the disk, but at least 64 MiB and at most 256 MiB. On a very
     small disk it is a third of the disk. A database temporarily needs extra disk space while it frees space. The node
-    adds that amount to the reserve, unless you set disk_reserve_bytes to a smaller value (docs/storage.md).
+    adds that amount to the reserve, unless you set disk_reserve_bytes to a smaller value.
     """
     stop_timeout_seconds: float = _tunable(10.0)
-    """Longest duration of a stop, including the transfer of leadership. Commands that later() has queued are sent
-    before this time begins."""
+    """Timeout of a clean stop of the node, including the transfer of leadership. The time for sending commands that
+    were queued with later() does not count."""
     read_threads: int = _fixed(4)
-    """Number of native threads that run process_read.
+    """Number of native threads that run the state machine's process_read.
 
     The read threads serve the reads that do not run in their caller's thread. In a process patched by gevent they are
     greenlets.
     """
     sessions_max: int = _tunable(1000)
-    """Maximum number of open sessions for exactly-once writes. Beyond it the least recently used session expires.
+    """Maximum number of open sessions. Beyond it the least recently used session expires, so keep it above the number
+    of concurrent clients.
 
     The leader writes its values of sessions_max, session_writes_max and session_answer_bytes_max into the entry that
     opens a session, so that all nodes apply the same values.
@@ -261,14 +274,15 @@ class Config:
     AnswerForgotten.
     """
     feature_level_max: int = _tunable(0, may_be_zero=True)
-    """Highest feature level to which this node lets the cluster rise; 0 for the newest one that all members support.
-    Set it to keep a downgrade to an earlier release possible (docs/operations/upgrades.md)."""
+    """Highest feature level to which this node lets the cluster rise. It holds back new data formats, so that you can
+    return to an earlier release (docs/operations/upgrades.md). 0 holds nothing back."""
     session_table_bytes_max: int = _tunable(0, may_be_zero=True)
-    """Maximum size of the whole session table. Beyond it the largest sessions lose stored answers. With 0 the limit is
-    8 KiB times sessions_max, but at least four times session_answer_bytes_max.
+    """Maximum size of all sessions together. Beyond it the largest sessions lose stored answers, so raise it if calls
+    raise AnswerForgotten. With 0, geraft derives the limit from the other settings.
 
-    session_table_bytes_max may be at most 256 MiB. The session table, which holds all sessions and their stored
-    answers, is also part of each snapshot.
+    The derived limit is 8 KiB times sessions_max, but at least four times session_answer_bytes_max. With their
+    defaults, that is about 8 MiB. session_table_bytes_max may be at most 256 MiB. The session table, which holds all
+    sessions and their stored answers, is also part of each snapshot.
     """
 
     def __post_init__(self) -> None:

@@ -1,10 +1,13 @@
-"""All exceptions of geraft. The base class says whether a failed call may be repeated:
+"""All exceptions of geraft. The base class says whether a failed call may be repeated (docs/concepts/failures.md):
 
-    NothingHappened   nothing was appended to the log and nothing will be: retry freely
-    Rejected          the request itself is wrong: it fails again until it is changed
-    OutcomeUnknown    the operation may have happened, or may still happen
+- `NothingHappened`: nothing was written, and nothing will be. Retry.
+- `OutcomeUnknown`: the write may have happened, or may still happen. Retry only if it is safe to run twice.
+- `AnswerLost`: the write happened, but its result is too large or invalid. Do not retry.
+- `Rejected`: the request is invalid, or was refused. Change the request.
+- `StartRefused`: the node did not start, and changed nothing. Remove the cause, and start the node again.
+- `StorageError`: the node can't use its log store or its snapshots. Follow the advice in the message.
 
-StartRefused (a node did not start) and StorageError (a fault of a log or snapshot store) are further base classes.
+Each of them is a subclass of GeraftError. Databases raise the exceptions of `sqlite3` instead (docs/data/database.md).
 """
 
 from __future__ import annotations
@@ -31,13 +34,16 @@ class NotLeader(NothingHappened):
 
 
 class NoLeader(NothingHappened):
-    """The node has no leader at present. The message gives the reason as seen from this node ("1 of 3 voters
-    answers")."""
+    """No leader was found before the timeout. The message gives the reason as seen from this node ("1 of 3 voters
+    answers").
+
+    During a long outage, a call in a web request raises this exception early (docs/sites/web-servers.md).
+    """
 
 
 class ProposalDropped(NothingHappened):
-    """The leader did not append the command: either too much data is still waiting to be committed, or the leader is
-    handing its leadership to another node."""
+    """The leader did not append the command, because too much data is still waiting to be committed, because the leader
+    is stuck, or because it is transferring its leadership to another node."""
 
 
 class MemberTooOld(ProposalDropped):
@@ -67,7 +73,8 @@ class NodeStopped(NothingHappened):
 
 
 class StateDiverged(NothingHappened):
-    """The state of this node differs from that of the majority, so it refuses all reads. Call another member."""
+    """The state of this node differs from that of the majority or is damaged, so the node refuses all reads. Call
+    another member."""
 
 
 class MembershipPending(NothingHappened):
@@ -80,8 +87,8 @@ class CatchUpFailed(NothingHappened):
 
 
 class TransferFailed(NothingHappened):
-    """A transfer of leadership failed, and the leader did not change. Either the transfer did not start, or it was
-    aborted before the intended new leader was asked to start an election."""
+    """A transfer of leadership failed, because no other voter could take over. The leader did not change. Either the
+    transfer did not start, or it was aborted before the intended new leader was asked to start an election."""
 
 
 class SnapshotFailed(NothingHappened):
@@ -136,8 +143,8 @@ class ConfigError(Rejected, ValueError):
 
 
 class AccessDenied(Rejected):
-    """The caller lacks the permission. The message names the missing access role, or says what is wrong with the
-    caller's certificate."""
+    """The caller's secret, certificate or access role does not allow the call. The message names the missing access
+    role, or says what is wrong with the caller's certificate."""
 
 
 class CommandTooLarge(Rejected, ValueError):
@@ -196,7 +203,8 @@ class WrongKind(Refused, TypeError):
 
 class FeatureLevelTooLow(Refused):
     """The command or one of its arguments needs a higher feature level than the cluster has. The feature level is the
-    version of the rules by which all nodes apply entries. Nothing was written."""
+    version of the rules by which all nodes apply entries. It rises after all members are upgraded
+    (docs/operations/upgrades.md). Nothing was written."""
 
 
 class FeedTaken(Rejected):
@@ -298,10 +306,11 @@ class RecoveryRefused(StartRefused):
 
 
 class ClassEdited(StartRefused):
-    """The node ran the logged commands of a replicated object again, and got different results than the first time.
+    """After a crash, the node ran the logged commands of a replicated object again, and got different results than the
+    first time.
 
     The code of the commands was edited, or is not deterministic. The message names the first log entry whose result
-    changed, and the method that this entry calls. It also says what you can do.
+    changed, and the method that this entry calls. It also says what you can do (docs/data/changing-a-class.md).
     """
 
 
@@ -314,7 +323,11 @@ class GrpcHubTaken(StartRefused):
 
 
 class StorageError(GeraftError):
-    """Base class of the errors of log and snapshot stores. path: the file, "" if there is none."""
+    """Base class of the errors of a node's snapshots and of its log store. The log store holds the Raft log, by default
+    in the file `log.db` of the data directory.
+
+    path: the file, "" if there is none.
+    """
 
     def __init__(self, message: str, *, path: str = "") -> None:
         super().__init__(message)

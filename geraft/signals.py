@@ -173,19 +173,26 @@ def _signal(name: str, doc: str) -> NamedSignal:
 
 # Life of the node
 
-node_started = _signal("node_started", "The node is running and answers calls. No arguments.")
-node_stopping = _signal("node_stopping", "stop() was called, or the node failed. No arguments.")
+node_started = _signal(
+    "node_started",
+    "The node is running and answers calls. Only the process that runs the node gets this signal. No arguments.",
+)
+node_stopping = _signal(
+    "node_stopping",
+    "stop() was called, or the node failed. Only the process that runs the node gets this signal. No arguments.",
+)
 node_stopped = _signal(
     "node_stopped",
-    "The node has stopped, and every pending call has returned or raised. cause: Exception, None if stop() was called.",
+    "The node has stopped, and every pending call has returned or raised. Only the process that runs the node gets"
+    " this signal. cause: Exception, None if stop() was called.",
 )
 hub_stalled = _signal(
     "hub_stalled",
-    "A part of the process is blocked. what: str, the blocked part, which is `hub` (the node's event loop), `app`"
-    " (your gevent event loop), `interpreter` (a C function holds the GIL) or `process` (suspended or without CPU"
-    " time), see docs/toolkit/signals.md; seconds: float, the duration so far; stack: str, the stack trace of"
-    " the blocking"
-    ' code, "" if unknown.',
+    "A part of the process is blocked (docs/toolkit/signals.md). Only the process that runs the node gets this"
+    " signal. what: str, the blocked part, which is `hub` (the node's event loop, which sends the heartbeats), `app`"
+    " (your event loop, in a process that gevent has patched), `interpreter` (all threads, because a C function"
+    " holds the GIL) or `process` (all threads, because the process was suspended or got no CPU time); seconds:"
+    ' float, the duration so far; stack: str, the stack trace of the blocking code, "" if unknown, as for `process`.',
 )
 disk_slow = _signal(
     "disk_slow",
@@ -206,14 +213,15 @@ leader_changed = _signal(
 )
 leader_confirmed = _signal(
     "leader_confirmed",
-    "This node is the leader, and no other node can become the leader until this node has sent leader_lost. This"
-    " signal is delivered ahead of any other queued signals. term: int.",
+    "This node is the leader, and no other node can become the leader until this node has sent leader_lost. Only"
+    " the process that runs the node gets this signal. It is delivered ahead of any other queued signals. term: int.",
 )
 leader_lost = _signal(
     "leader_lost",
-    "Another node may soon become the leader, so stop any work that only the leader may do. This signal is delivered"
-    " ahead of any other queued signals. term: int; seconds_left: float, the time until another node can become the"
-    " leader, or 0 if that time ran out while this process was suspended.",
+    "Another node may soon become the leader, so stop any work that only the leader may do. Only the process that"
+    " runs the node gets this signal. It is delivered ahead of any other queued signals. term: int; seconds_left:"
+    " float, the time until another node can become the leader, or 0 if that time ran out while this process was"
+    " suspended.",
 )
 transfer_ended = _signal(
     "transfer_ended",
@@ -258,9 +266,9 @@ log_compacted = _signal(
 
 write_traced = _signal(
     "write_traced",
-    'A traced write has completed a step on this node. The step "commit" occurs only on the leader. step: commit,'
-    " log_write or apply; index: int; context: bytes, the trace context from the Tracer; began, ended: float, Unix"
-    " time.",
+    'A traced write has completed a step on this node. The step "commit" occurs only on the leader. Only the'
+    " process that runs the node gets this signal. step: commit, log_write or apply; index: int; context: bytes, the"
+    " trace context from the Tracer; began, ended: float, Unix time.",
 )
 
 # Members

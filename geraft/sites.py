@@ -1,4 +1,4 @@
-"""The settings of a web site, shared by the plugins for frameworks (docs/configuration.md).
+"""The settings of a web site, shared by the plugins for frameworks (docs/reference/settings.md).
 
 SiteSettings converts and checks the values that a framework provides. `Site` opens the node that the settings describe.
 """
@@ -275,27 +275,76 @@ class SiteSettings(NamedTuple):
     """The checked settings of a site. The manual writes their names in upper case."""
 
     directory: str = ""
+    """The data directory, where the node stores all data. Keep it outside your code, because a deploy may replace that.
+    Required."""
     id: str = ""
+    """The name of the node in the cluster. It can't change after the first start. Default: detected.
+
+    A node usually finds its id by itself (docs/operations/membership.md). Set `ID` if a node does not find itself in
+    the member list.
+    """
     members: dict[str, str] | None = None
+    """The member list: a dict that maps ids to addresses, or a string such as `n1=host:port,n2=host:port`. Default:
+    this node alone."""
     join: tuple[str, ...] | None = None
+    """Addresses of a running cluster that this node should join. Use it instead of `MEMBERS`, together with
+    `LISTEN`."""
     listen: str = ""
+    """The `host:port` on which the node accepts connections. Default: the node's address in `MEMBERS`."""
     advertise: str = ""
+    """The `host:port` at which other members reach this node, if that differs from `LISTEN`, as in a container."""
     secret: HiddenText | None = None
+    """The secret of the cluster, with which nodes authenticate each other and encrypt their connections. Default: from
+    GERAFT_SECRET or GERAFT_SECRET_FILE."""
     tls_dir: str = ""
+    """The directory that holds the node's certificate. Use it instead of a secret."""
     insecure: bool = False
+    """Run without a secret or certificate. Anyone who reaches the node's port can read and change all data."""
     role: str = ""
+    """Which process of the machine runs the node (docs/sites/processes.md). Use `spawn` in production.
+
+    All processes of a site on one machine share one node. Without `ROLE`, the first process that opens the data
+    directory runs the node. The setting has three possible values:
+
+    - With `spawn`, geraft starts a separate process for the node, so a web worker that hangs can't block the node.
+    - With `own`, the process must run the node itself. It raises StorageLocked if another process already runs the
+      node.
+    - With `attach`, the process never runs the node. It only uses a node that another process runs.
+    """
     config: Config | None = None
+    """The node settings, as a dict or as a string of the form `name=value,name=value`."""
     open_timeout_seconds: float = 30.0
+    """How long the first call of a process waits for the node of its machine to start."""
     timeout_seconds: float | None = None
+    """Timeout of one call to a cache, a session or the replicated object. Databases have their own timeouts. Default:
+    5."""
     consistency: Literal["linearizable", "request", "lease", "stale", "own_writes"] = "linearizable"
+    """How a read makes sure that its data is current: `linearizable`, `lease`, `stale`, `request` or `own_writes`
+    (docs/concepts/consistency.md). Most sites should use `lease`."""
     exactly_once: bool = False
+    """Retry an interrupted write to a structure or a replicated object, and apply it only once. Databases, caches and
+    sessions always do this."""
     site: str = ""
+    """A name that identifies the site in the cluster. By default, its SECRET_KEY identifies it.
+
+    Sites that share a cluster each store their caches and sessions under their own identity. `SITE` replaces that
+    identity with a name that you choose. If you add `SITE` to an existing site, use the site's earlier identity as the
+    value (docs/operations/deploys.md). With a different value, the site loses access to its caches, its sessions and
+    its queued Django tasks. For this reason geraft does not remove quotes, spaces or a carriage return around the
+    value, but logs a warning about them.
+    """
     setting_format: str = "GERAFT_{}"
     backup_url: str = ""
+    """Where to save the backup: a URL such as s3://bucket/shop, or the absolute path of a directory that all machines
+    share."""
     backup_key_file: str = ""
+    """A file with the key that encrypts the backup. Without a key, the backup is not encrypted."""
     backup_keep_days: float = KEEP_DAYS
+    """How many days back a restore can go."""
     backup_segment_seconds: float = SEGMENT_SECONDS
+    """Interval at which new writes are saved, from 0.01 to 30."""
     start_timeout_seconds: float = 300.0
+    """How long a starting process waits for the other machines, for example in `migrate`."""
 
     @classmethod
     def read(cls, values: Mapping[str, Any], setting_format: str = "GERAFT_{}") -> SiteSettings:

@@ -99,6 +99,19 @@ SECTIONS = {
 }
 """The verbs as `geraft --help` groups them, each with its module and its summary."""
 VERBS = {name: verb for section in SECTIONS.values() for name, verb in section.items()}
+COMMON_HELP = """A command that contacts a running cluster needs the address of at least one member, in --seeds or in
+GERAFT_SEEDS. It learns the addresses of the other members from that member. If the cluster has a secret, provide it in
+GERAFT_SECRET, or name its file in GERAFT_SECRET_FILE. If GERAFT_DIRECTORY is set, most commands act on that site
+(docs/operations/set-up.md).
+
+In scripts, use --json. Its format is stable, while the layout of tables may change between releases. A command that
+fails prints one line to stderr, and exits with status 1."""
+COMPLETION_HELP = """To complete commands and options with the Tab key in zsh, add the following line to `~/.zshrc`,
+after `compinit`. For bash or fish, write bash_source or fish_source, and use the startup file of that shell.
+
+\b
+eval "$(_GERAFT_COMPLETE=zsh_source geraft)"
+"""
 
 
 class SiteVerbGroup(LazyVerbGroup):
@@ -119,6 +132,11 @@ class SiteVerbGroup(LazyVerbGroup):
 
             use_site_variables(context, name, verb, rest)
         return name, verb, rest
+
+    def format_epilog(self, context: click.Context, formatter: click.HelpFormatter) -> None:
+        for title, text in (("Common options", COMMON_HELP), ("Shell completion", COMPLETION_HELP)):
+            with formatter.section(title):
+                formatter.write_text(text)
 
 
 @click.group(

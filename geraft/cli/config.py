@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def config() -> None:
-    """Show and change settings of running nodes. docs/configuration.md describes each setting.
+    """Show and change settings of running nodes. docs/reference/settings.md describes each setting.
 
     \b
     Example
@@ -107,6 +107,9 @@ def set_(
 ) -> None:
     """Change settings on every member while it runs. The changes last until the member restarts; see geraft serve
     --set.
+
+    The members are changed one after another, in an order that is safe for the running cluster. To keep a change, also
+    add it to the settings with which the nodes start.
 
     Each member applies all changes or none, and is listed once the changes are in force. A member that does not answer
     is skipped and reported at the end: repeat the command for that member later, or restart it with the new settings.

@@ -90,6 +90,8 @@ def data(name: str, limit: int, seeds: tuple[str, ...], group: str, timeout_seco
     The cluster must hold Structures or a subclass. Values of the Django and Flask caches are shown as the signed bytes
     that are stored.
 
+    Keep the output private, because it may contain session keys.
+
     \b
     Example
       geraft data

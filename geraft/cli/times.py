@@ -18,6 +18,17 @@ from geraft.admin.command import ParamType
 from geraft.common.platform import variable_at_start
 
 EXAMPLES = '18:30, "yesterday 18:30 UTC", 2026-12-24T18:30+02:00 or "10 minutes ago"'
+FORMS_HELP = """The option --at accepts only these forms of a time:
+
+\b
+a time before now                  "10 minutes ago", "1 hour 30 min ago"
+today or yesterday, 24-hour clock  9:30, "18:00 UTC", "yesterday 18:00"
+a date and time in ISO 8601        "2026-12-24 18:00", 2026-12-24T18:00:05+02:00
+
+To name a time zone, append `UTC`, `Z`, or an offset such as `+02:00`. A time without a zone is the machine's local
+time, as the command `date` shows it. Django's setting TIME_ZONE has no effect on --at, even in manage.py. With a time
+in the future, you get the newest data."""
+"""The end of the help of each command that has the option --at."""
 UNITS = {"second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 604800}
 DURATION = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+),?")
 DAY = re.compile(r"TODAY(?=.)|YESTERDAY(?=.)|\d{4}-?(\d\d-?\d\d|W\d\d(-?\d)?)")

@@ -1,4 +1,25 @@
-"""Reading values from environment variables and command lines, where users often leave quotes and spaces."""
+"""Reading values from environment variables and command lines, where users often leave quotes and spaces.
+
+Besides the variables of sites (geraft.sites.SiteSettings) and those of plugins, geraft reads these:
+
+- GERAFT_SECRET: The secret of the cluster, as `geraft secret` prints it. While you change the secret, write `NEW,OLD`.
+- GERAFT_SECRET_FILE: The path of a file that contains the secret. Set either this variable or GERAFT_SECRET, not both.
+- GERAFT_PLAIN: Whether a node with a secret still uses connections without TLS: `refuse` (the default), `accept` or
+  `dial`. You need it only while you enable TLS in a running cluster (docs/operations/security.md). With `accept`, the
+  node accepts unencrypted connections. With `dial`, the node also leaves its outgoing connections to other members
+  unencrypted. Both values give full access to anyone who reaches the node.
+- GERAFT_PLUGINS_OFF: Installed plugins that geraft must not load: names separated by commas, such as `web,audit`, or
+  `all`.
+- GERAFT_SEEDS: The default of --seeds: addresses of one or more members, separated by commas.
+- GERAFT_TLS_DIR: The default of --tls-dir: the directory that holds your certificate or token.
+- GERAFT_BACKUP_KEY_FILE: The default of --key-file: the file with the key of encrypted backups.
+- GERAFT_DIRECTORY: The data directory of a site. Commands act on that site (docs/operations/set-up.md), and geraft-jobs
+  stores its tasks in that node.
+- GERAFT_ACCEPT_EDITS: Lets a node start although your edited class gives past commands different results
+  (docs/data/changing-a-class.md).
+- GERAFT_LEAVE_OUT: Makes a node skip a command that no node can apply (docs/operations/troubleshooting.md). Set it on
+  all nodes.
+"""
 
 from __future__ import annotations
 

@@ -121,6 +121,19 @@ FEATURE_LEVELS = (
     ),
 )
 """All feature levels. Any change in how entries are applied needs a new row. Released rows never change."""
+MAIN_ADDITIONS = {
+    0: "",
+    1: "stored positions of feeds, rights for keys, a record of administrative operations",
+    2: "limits for the memory and the time that a command may use",
+    3: "the databases of geraft.db, a random identity for each cluster",
+    4: "continuous backups, one log entry for a small transaction",
+    5: "`lease` reads on followers, snapshots that refer to the database files",
+    6: "cached items that age during an outage, batched fills of caches, copies of cached values in workers that use"
+    " the consistency `lease`",
+    7: "state checks that cover declared variables, Celery chords that outlast result_expires, caches with a limit in"
+    " bytes, small renewals of many locks and messages",
+}
+"""What a user gains from each level, for docs/reference/feature-levels.md. Unlike a row, its wording may change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number
 """The highest level that this release supports."""
 IDENTITY_LEVEL = 3

@@ -69,7 +69,27 @@ PARAMETERS: dict[str, Callable[[str], Any]] = {
     "role": _one_of("own", "attach", "spawn"),
     **dict.fromkeys(("app", "id", "members", "tls"), str),
 }
-"""Functions that convert each parameter of a URL. They raise ValueError."""
+"""Functions that convert each parameter of a URL. They raise ValueError.
+
+- database: The name of the database in the cluster. Default: `default`.
+- timeout: How many seconds a statement waits for the write lease before it fails with "database is locked". Default:
+  30.
+- idle_seconds: A transaction that runs no statement for this long is rolled back. Default: 60.
+- consistency: The consistency of reads: `linearizable`, `lease`, `request` or `stale`. Default: the site's setting, or
+  `linearizable`.
+- transaction_mode: With `immediate`, a transaction takes the write lease when it begins, instead of at its first write.
+  Default: `deferred`.
+- overlap: With `true`, a transaction may begin before the previous commit is on disk (docs/concepts/transactions.md).
+  Default: `false`.
+- check_same_thread: With `true`, only the thread that opened a connection may use it, as with `sqlite://`. Default:
+  `false`.
+- app: The node's class, such as `geraft.structures:Structures`. With it, the program may run the node itself
+  (docs/sites/sqlalchemy.md).
+- role: Which process runs the node: `spawn`, `own` or `attach`. Default: GERAFT_ROLE.
+- members: The member list, in the form `n1=host:port,n2=host:port`. Default: GERAFT_MEMBERS.
+- id: The name of the node in the cluster. Default: GERAFT_ID, or detected.
+- tls: The directory that holds the node's certificate. Use it instead of GERAFT_SECRET. Default: GERAFT_TLS_DIR.
+"""
 
 
 def _read_parameter(name: str, value: Any) -> Any:

@@ -1,5 +1,5 @@
 """Finds the settings with which to open a node if a database URL or a broker URL names its data directory. They come
-from the URL, from a site that this process has loaded, and from the environment (docs/configuration.md).
+from the URL, from a site that this process has loaded, and from the environment (docs/sites/processes.md).
 
 The directory gets all settings of a site only if it is the directory of that site. Another node must take neither the
 site's address nor its backup.

@@ -1,9 +1,10 @@
 """An audit trail: committed commands, operations of admins, leaders, members and snapshots.
 
-GERAFT_AUDIT_DB      an SQLite file for all commands as text, with full-text search, and for events of the node
-GERAFT_AUDIT_DAYS    how many days commands are kept; by default for ever
-GERAFT_AUDIT_ROWS    how many commands are kept; by default all
-GERAFT_AUDIT_FILE    a file that gets each event as a line of JSON
+- GERAFT_AUDIT_DB: The SQLite file in which geraft-audit records all commands as text, with full-text search, and the
+  events of the node.
+- GERAFT_AUDIT_DAYS: For how many days geraft-audit keeps a command. Default: no limit.
+- GERAFT_AUDIT_ROWS: How many commands geraft-audit keeps. Default: no limit.
+- GERAFT_AUDIT_FILE: A file to which geraft-audit appends each event as a line of JSON, for log collectors.
 
 Nothing is written unless GERAFT_AUDIT_DB or GERAFT_AUDIT_FILE is set.
 """

@@ -1,7 +1,8 @@
 """Metrics of the geraft nodes of this process, read from the nodes at each scrape.
 
-GERAFT_PROMETHEUS_PORT: also serve /metrics on this port, at GERAFT_PROMETHEUS_ADDRESS (127.0.0.1). If several processes
-share a node, the one that runs it serves them.
+- GERAFT_PROMETHEUS_PORT: The port on which geraft-prometheus serves `/metrics`. Without it, the plugin opens no port.
+  If several processes share a node, the one that runs it serves the metrics.
+- GERAFT_PROMETHEUS_ADDRESS: The address on which geraft-prometheus listens. Default: `127.0.0.1`.
 """
 
 from __future__ import annotations
@@ -29,76 +30,125 @@ ROLES = ("follower", "pre_candidate", "candidate", "leader")
 LABELS = ("cluster", "node")
 
 GAUGES = {
-    "geraft_role": ("1 for the present role.", ["role"]),
-    "geraft_term": ("Current term.", []),
-    "geraft_commit_index": ("Last committed entry.", []),
-    "geraft_last_applied_index": ("Last entry that the app was given.", []),
-    "geraft_last_log_index": ("End of the log.", []),
-    "geraft_log_entries": ("Entries in the log.", []),
-    "geraft_snapshot_index": ("Last entry of the newest snapshot.", []),
+    "geraft_role": ("1 for the node's current Raft role, such as leader or follower.", ["role"]),
+    "geraft_term": ("The current term, a number that rises with each election.", []),
+    "geraft_commit_index": ("Index of the last committed entry.", []),
+    "geraft_last_applied_index": ("Index of the last entry that the state machine was given.", []),
+    "geraft_last_log_index": ("Index of the last entry in the node's log.", []),
+    "geraft_log_entries": ("Number of entries in the log.", []),
+    "geraft_snapshot_index": ("Index of the last entry that the newest snapshot covers.", []),
     "geraft_snapshot_size_bytes": ("Size of the newest snapshot.", []),
     "geraft_leader_known": ("Whether the node knows a leader.", []),
-    "geraft_ready": ("Whether the node is ready, which includes a current read.", []),
-    "geraft_vote_missing": ("Whether the node can't vote although it should be a voter.", []),
-    "geraft_member_listed": ("1 for each id in the member list with which this member was started.", ["member"]),
-    "geraft_app_failing": ("Whether process_write keeps raising or hangs.", []),
+    "geraft_ready": (
+        "Whether the node is ready. Each scrape makes a current read, which takes up to 3.5 s if it fails.",
+        [],
+    ),
+    "geraft_vote_missing": (
+        "Whether the node can't vote although it should be a voter. 0 for a node that is a learner on purpose.",
+        [],
+    ),
+    "geraft_member_listed": (
+        "1 for each id in the member list with which the node was started. On members only.",
+        ["member"],
+    ),
+    "geraft_app_failing": ("Whether the state machine's process_write keeps raising, or hangs.", []),
     "geraft_snapshots_failing": ("Whether the last snapshot could not be made or read.", []),
     "geraft_disk_free_bytes": ("Free space on the node's disk.", []),
     "geraft_disk_reserve_bytes": ("Free space below which the node has no room for new data.", []),
     "geraft_disk_missing_bytes": ("Disk space that the node lacks to catch up after an absence.", []),
     "geraft_disk_filling": ("Whether the disk needs more space soon.", []),
-    "geraft_backup_age_seconds": ("Age of the newest write that the continuous backup has saved; 0 without one.", []),
-    "geraft_backup_failing": ("Whether the continuous backup fails.", []),
+    "geraft_backup_age_seconds": (
+        "Age of the newest write in the continuous backup. 0 without a continuous backup.",
+        [],
+    ),
+    "geraft_backup_failing": ("Whether the continuous backup is failing.", []),
     "geraft_backup_trial_failing": ("Whether the node could not continue the backup as the leader.", []),
-    "geraft_backup_configured": ("Whether the node has a backup URL. Absent if it needs none, or can have none.", []),
+    "geraft_backup_configured": (
+        "Whether the node has a backup URL. Absent for `geraft serve`, and for a learner without a URL.",
+        [],
+    ),
     "geraft_read_lease_held": ("Whether the node holds a read lease.", []),
-    "geraft_calls_waiting": ("Callers at the node, by what they wait for.", ["kind"]),
-    "geraft_signal_receivers_slow": ("Receivers of signals that are slow at present.", []),
-    "geraft_peer_lag_entries": ("Entries of the leader's log that the peer is not known to hold.", ["peer"]),
+    "geraft_calls_waiting": (
+        'Calls that wait for a write, for a read, or for a leader. The kind is "write", "read" or "leader".',
+        ["kind"],
+    ),
+    "geraft_signal_receivers_slow": ("Signal receivers that are currently slow.", []),
+    "geraft_peer_lag_entries": ("Entries that the peer has not confirmed as stored. On the leader only.", ["peer"]),
     "geraft_peer_unapplied_entries": (
-        "Entries that the peer's app is not known to have, as seen by the leader.",
+        "Entries that the peer has not confirmed as applied. On the leader only.",
         ["peer"],
     ),
-    "geraft_peer_voter": ("Whether the peer is a voter, as seen by the leader.", ["peer"]),
-    "geraft_peer_connected": ("Whether the leader's stream to the peer is up.", ["peer"]),
-    "geraft_peer_read_lease_held": ("Whether the leader's commits wait for the peer's read lease.", ["peer"]),
+    "geraft_peer_voter": ("Whether the peer is a voter. 0 for a learner. On the leader only.", ["peer"]),
+    "geraft_peer_connected": ("Whether the leader is connected to the peer. On the leader only.", ["peer"]),
+    "geraft_peer_read_lease_held": ("Whether the peer holds a read lease. On the leader only.", ["peer"]),
     "geraft_peer_read_lease_refused_seconds": (
-        "For how much longer the peer gets no read lease, because it has held commits up.",
+        "Time until a peer that was too slow can get a read lease again. On the leader only.",
         ["peer"],
     ),
-    "geraft_peer_silent_seconds": ("Time since the last message of the peer.", ["peer"]),
+    "geraft_peer_silent_seconds": ("Time since the last message from the peer.", ["peer"]),
     "geraft_feed_lag_entries": (
-        "Applied entries that the consumer of a feed has not dealt with.",
+        "Entries that the consumer of a feed has not processed. Only the leader reports feeds of the whole cluster."
+        ' The label "of" is "node" or "cluster".',
         ["feed", "of"],
     ),
     "geraft_database_size_bytes": ("Size of the database.", ["database"]),
-    "geraft_database_commits": ("Write transactions since the database was created.", ["database"]),
+    "geraft_database_commits": (
+        "Write transactions since the database was created. The count is replicated, so a restart does not reset it.",
+        ["database"],
+    ),
     "geraft_database_waiting_writers": ("Connections that wait for the write lease.", ["database"]),
     "geraft_database_lease_held": (
-        "1 for the process that holds the write lease; absent while the lease is free.",
+        "1 for the process that holds the write lease. Absent while the write lease is free. The holder has the"
+        ' form "host:pid".',
         ["database", "holder"],
     ),
-    "geraft_queue_length": ("What waits in the node, by where.", ["queue"]),
+    "geraft_queue_length": (
+        'Items in each internal queue of the node. The queue is "node_loop", "log_writer", "applier" or "signals".',
+        ["queue"],
+    ),
 }
+"""The help text and the additional labels of each gauge. docs/reference/metrics.md is generated from these tables."""
 COUNTERS = {
-    "geraft_elections": ("Elections that the node stood in, by reason.", ["reason"]),
-    "geraft_leader_changes": ("Times that the node learned of another leader.", []),
-    "geraft_committed_entries": ("Entries that the node learned to be committed.", []),
-    "geraft_lease_reads": ("Lease reads, by whether the node's read lease has covered them.", ["path"]),
-    "geraft_apply_failures": ("Exceptions of process_write.", []),
-    "geraft_hub_stalls": ("Times that the node's hub, its app's, or all of the process stood still.", []),
-    "geraft_hub_stalled_seconds": ("For how long they did, as it was when that was noticed.", []),
-    "geraft_signals_dropped": ("Signals that a receiver was too slow for.", []),
-    "geraft_snapshots": ("Snapshots, by what happened.", ["event"]),
-    "geraft_transfers": ("Times that the node was to hand leadership over, by outcome.", ["outcome"]),
+    "geraft_elections": (
+        'Elections in which the node was a candidate. The reason is "leader_silent", "leader_gone", "no_leader",'
+        ' "undecided" or "handed_over".',
+        ["reason"],
+    ),
+    "geraft_leader_changes": ("Changes of the leader that the node has seen.", []),
+    "geraft_committed_entries": ("Committed entries that the node has seen.", []),
+    "geraft_lease_reads": (
+        'Reads with the consistency "lease", including those of attached web workers. The path is "local" under the'
+        ' read lease, and otherwise "asked".',
+        ["path"],
+    ),
+    "geraft_apply_failures": ("Exceptions that process_write has raised.", []),
+    "geraft_hub_stalls": ("How often the node's process was blocked.", []),
+    "geraft_hub_stalled_seconds": (
+        "For how long the node's process was blocked, as measured when each block was noticed.",
+        [],
+    ),
+    "geraft_signals_dropped": ("Signals that were dropped because a receiver was too slow.", []),
+    "geraft_snapshots": (
+        'Snapshots, by what happened to them. The event is "created", "failed" or "installed".',
+        ["event"],
+    ),
+    "geraft_transfers": (
+        'Transfers of leadership that the node has started. The outcome is "done" or "failed".',
+        ["outcome"],
+    ),
 }
 HISTOGRAMS = {
-    "geraft_commit_seconds": "From the proposal of a batch of writes until it is committed, on the leader.",
-    "geraft_apply_seconds": "From the commitment of a batch until the app has applied it.",
-    "geraft_log_write_seconds": "One write to the log store, with its sync.",
-    "geraft_read_confirm_seconds": "Until a quorum has confirmed linearizable reads that came together.",
+    "geraft_commit_seconds": (
+        "Time from when the leader accepts a batch of writes until the batch is committed. On the leader only."
+    ),
+    "geraft_apply_seconds": ("Time from the commit of a batch until the state machine has applied it."),
+    "geraft_log_write_seconds": ("Duration of one write to the log store, including the sync to disk."),
+    "geraft_read_confirm_seconds": ("Time until a majority has confirmed a batch of linearizable reads."),
 }
 FAILED_CALLS = "geraft_failed_calls"
+FAILED_CALLS_HELP = (
+    "Calls of this process that have raised an exception. The error is the name of its class, such as OutcomeUnknown."
+)
 SNAPSHOT_EVENTS = ("created", "failed", "installed")
 AGAIN_SECONDS = 1.0
 """Pause before the next attempt, if the port is in use."""
@@ -233,7 +283,7 @@ def measured_of(asked: Iterable[Asked]) -> Iterator[Metric]:
         for queue, length in measured.queues.items():
             queues["geraft_queue_length"].add_metric([*labels, queue], length)
     yield from (*queues.values(), *counters.values(), *histograms.values())
-    calls = CounterMetricFamily(FAILED_CALLS, "Calls of this process that ended with an error.", labels=["error"])
+    calls = CounterMetricFamily(FAILED_CALLS, FAILED_CALLS_HELP, labels=["error"])
     for error, count in failed.items():
         calls.add_metric([error], count)
     yield calls

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -62,20 +60,6 @@ def test_feature_level_summary_names_members_that_block_a_higher_level(
     assert versions.describe_cluster_level(reported) == expected
 
 
-def rows_of_levels(file_name: str) -> list[str]:
-    manual = (Path(__file__).resolve().parents[2] / "docs" / file_name).read_text()
-    return [line for line in manual.splitlines() if re.match(r"\| \d+ \|", line)]
-
-
-def test_guide_to_upgrades_names_the_release_of_each_feature_level() -> None:
-    rows = [row.split(" | ")[:2] for row in rows_of_levels("operations/upgrades.md")]
-    assert rows == [[f"| {level.number}", level.release] for level in versions.FEATURE_LEVELS]
-
-
-def test_manual_contains_the_table_of_feature_levels() -> None:
-    rows = rows_of_levels("older-upgrades.md")
-    assert len(rows) == len(versions.FEATURE_LEVELS)
-    for level, row in zip(versions.FEATURE_LEVELS, rows, strict=True):
-        assert row.startswith(f"| {level.number} | {level.release}") and row.endswith(
-            f"| {'; '.join(level.enables)} |".replace("|  |", "| |")
-        )
+def test_main_additions_of_each_feature_level_are_named() -> None:
+    named = [number for number, additions in versions.MAIN_ADDITIONS.items() if additions]
+    assert named == [level.number for level in versions.FEATURE_LEVELS[1:]]

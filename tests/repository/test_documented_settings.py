@@ -1,4 +1,4 @@
-"""docs/configuration.md lists every setting of the source, with its default."""
+"""docs/reference/settings.md describes every setting that the code reads, with the default that the code uses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from geraft.settings.misspelt import KNOWN_NAMES
 from geraft.sites import SETTING_NAMES, SiteSettings
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "configuration.md").read_text()
+PAGE = (ROOT / "docs" / "reference" / "settings.md").read_text()
 NOT_VARIABLES = {"GERAFT_PLAIN_SQLITE"}
 """Names that only look like environment variables. This one is an internal key in Django's DATABASES."""
 

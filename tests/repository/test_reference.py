@@ -1,4 +1,4 @@
-"""The API reference in docs/reference/ is current and complete, and shows docstrings as they are meant."""
+"""The reference in docs/reference/ is current and complete, and shows docstrings as they are meant."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ import pytest
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from tools.reference.documents import DIRECTORY, Omitted, definition_of, generate
+from tools.reference.documents import DIRECTORY, Omitted, generate
 from tools.reference.prose import markdown
-from tools.reference.sources import load
+from tools.reference.settings import Setting, described_setting, settings_blocks
+from tools.reference.sources import definition_of, load
 
 FILES = {path.name: path.read_text(encoding="utf-8") for path in DIRECTORY.glob("*.md")}
 KINDS = {path: kind for text in FILES.values() for kind, path in re.findall(r"^### (\w+) `(.+)`$", text, re.MULTILINE)}
@@ -81,7 +82,8 @@ def test_described_names_can_be_imported_and_have_the_described_parameters(packa
 
 @pytest.mark.parametrize("name", sorted(FILES))
 def test_lines_are_wrapped_and_headings_are_unique(name: str) -> None:
-    assert [line for line in FILES[name].splitlines() if len(line) > 120 and " " in line] == []
+    lines = [line for line in FILES[name].splitlines() if not line.startswith("|")]  # a row can't be wrapped
+    assert [line for line in lines if len(line) > 120 and " " in line] == []
     headings = re.findall(r"^#+ (.*)", FILES[name].lower(), re.MULTILINE)
     assert [heading for heading in headings if headings.count(heading) > 1] == []
 
@@ -104,3 +106,24 @@ def test_lines_are_wrapped_and_headings_are_unique(name: str) -> None:
 )
 def test_docstring_is_converted_to_markdown(docstring: str, expected: str) -> None:
     assert markdown(docstring) == expected
+
+
+@pytest.mark.parametrize(
+    ("docstring", "in_code", "expected"),
+    [
+        ("A size.", "16 * MIB", Setting("16 MiB", "A size.", "")),
+        ("A count.\n\nMore.", "10_000", Setting("10000", "A count.", "More.")),
+        ("A name.", '""', Setting("none", "A name.", "")),
+        ("A name. Default:\nthat of the site.", "None", Setting("that of the site", "A name.", "")),
+        ("A path. Required.", '""', Setting("required", "A path.", "")),
+    ],
+)
+def test_default_of_a_setting_is_that_of_the_code_unless_its_description_states_one(
+    docstring: str, in_code: str, expected: Setting
+) -> None:
+    assert described_setting(docstring, in_code) == expected
+
+
+def test_setting_without_a_description_gets_no_row() -> None:
+    with pytest.raises(LookupError, match="the setting SETTING_FORMAT has no description"):
+        list(settings_blocks(["geraft.sites.SiteSettings"], ["ROLE", "SETTING_FORMAT"]))

@@ -11,31 +11,31 @@ import pytest
 from click.testing import CliRunner
 
 from geraft import errors, signals
-from geraft.calls.shared_signals import PROCESS_SIGNALS
+from geraft.calls.shared_signals import NODE_PROCESS_SIGNALS
 from geraft.cli import VERBS, main
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 
 
-def names_in_tables(page: str) -> dict[str, str]:
-    """Return each name at the beginning of a table row of the page, with the rest of the row."""
-    rows = re.findall(r"^\| `(\w+)` \|(.*)\|$", (DOCS / page).read_text(), re.MULTILINE)
-    return {name: rest.strip() for name, rest in rows}
+def headings_of(page: str) -> set[str]:
+    return set(re.findall(r"^### (?:\w+ )?`(.+)`$", (DOCS / "reference" / page).read_text(), re.MULTILINE))
 
 
-def test_every_error_is_documented() -> None:
-    classes = {name for name, value in vars(errors).items() if isinstance(value, type)}
-    assert classes - {"GeraftError"} == names_in_tables("errors.md").keys()
+def test_every_error_and_signal_is_described() -> None:
+    found = {
+        f"{module.__name__}.{name}": value.__doc__
+        for module in (errors, signals)
+        for name, value in vars(module).items()
+        if isinstance(value, type if module is errors else signals.NamedSignal)
+    }
+    assert found.keys() == headings_of("errors.md")
+    assert [name for name, description in found.items() if not description] == []
 
 
-def test_every_signal_is_documented() -> None:
-    sent = {name for name, value in vars(signals).items() if isinstance(value, signals.NamedSignal)}
-    assert sent
-    documented = names_in_tables("toolkit/signals.md")
-    assert sent == documented.keys()
-    starred = {name for name, rest in documented.items() if "\\*" in rest}
-    assert starred == {getattr(signal, "name", "") for signal in PROCESS_SIGNALS} - {"lease_lost"}
+def test_signals_that_other_processes_do_not_get_say_so() -> None:
+    sent = [getattr(signals, name) for name in signals.__all__]
+    assert {one for one in sent if "Only the process that runs the node gets" in one.__doc__} == NODE_PROCESS_SIGNALS
 
 
 def every_verb() -> list[tuple[str, ...]]:
@@ -54,9 +54,8 @@ def test_every_verb_has_a_help_with_an_example(verb: tuple[str, ...]) -> None:
     assert f"geraft {' '.join(verb)}".rstrip() in result.output.partition("Example")[2]
 
 
-def test_every_command_is_in_the_table_of_commands() -> None:
-    first_column = re.findall(r"^\| (`.*?) \|", (DOCS / "commands.md").read_text(), re.MULTILINE)
-    listed = {name for cell in first_column for name in re.findall(r"`(?:geraft )?([\w-]+)", cell)}
+def test_every_command_is_described() -> None:
+    listed = {heading.split()[1] for heading in headings_of("commands.md") if heading.startswith("geraft ")}
     of_plugins = set()
     for path in ROOT.glob("plugins/*/setup.cfg"):
         settings = ConfigParser()
@@ -64,3 +63,9 @@ def test_every_command_is_in_the_table_of_commands() -> None:
         of_plugins |= set(re.findall(r"(\S+) =", settings.get("options.entry_points", "geraft.verbs", fallback="")))
     assert of_plugins >= {"audit", "web", "worker"}
     assert listed == VERBS.keys() | of_plugins
+
+
+def test_every_option_has_a_help() -> None:
+    items = re.findall(r"^- (`-.*)", (DOCS / "reference" / "commands.md").read_text(), re.MULTILINE)
+    assert any(item.startswith("`--seeds ") for item in items)
+    assert [item for item in items if not re.search(r"`:(?! (Default|Required)\b)", item)] == []

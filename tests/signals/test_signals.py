@@ -1,4 +1,4 @@
-"""A node sends the signals of docs/toolkit/signals.md with the documented arguments, and no receiver can disturb it."""
+"""A node sends the signals of geraft.signals with the documented arguments, and no receiver can disturb it."""
 
 from __future__ import annotations
 
@@ -20,9 +20,6 @@ from geraft.errors import SnapshotFailed, StorageFailed
 from geraft.kv import KeyValueApp, commands
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.idle import wait_until_idle
-
-DOCS = Path(__file__).resolve().parents[2] / "docs"
-
 
 OF_SEVERAL = {
     "log_compacted",
@@ -85,8 +82,12 @@ class FullOnce(MemoryRepository):
 
 
 def promised_arguments() -> dict[str, set[str]]:
-    rows = re.findall(r"^\| `(\w+)` \|(.*?)\|", (DOCS / "toolkit/signals.md").read_text(), re.MULTILINE)
-    return {name: set(re.findall(r"`(\w+)`", arguments)) for name, arguments in rows}
+    """Return the arguments that the docstring of each signal names, in the form "first, second: description"."""
+    promised = {}
+    for name in signals.__all__:
+        groups = re.findall(r"[.;] ([a-z_]+(?:, [a-z_]+)*): ", getattr(signals, name).__doc__)
+        promised[name] = {argument for group in groups for argument in group.split(", ")}
+    return promised
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Write the files of the API reference."""
+"""Write the files of the reference."""
 
 from .documents import DIRECTORY, generate
 

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import ast
-import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from .prose import markdown, without_map_of_files, wrap
-from .sources import ROOT, Definition, declaration, find, load, source_files
+from .listings import listing_blocks
+from .prose import anchor, markdown, without_map_of_files, wrap
+from .settings import without_settings
+from .sources import ROOT, Definition, declaration, definition_of, find, load, source_files
 
 DIRECTORY = ROOT / "docs" / "reference"
-NOTICE = """`make reference` generates this file from the docstrings and from `docs/reference/contents.toml`. To change
+NOTICE = """`make reference` generates this file from the source code and from `docs/reference/contents.toml`. To change
 the text, edit those sources."""
-LINK_TO_INDEX = "The [index of the API](index.md) lists the other pages, and explains the terms."
+LINK_TO_INDEX = "The [index of the reference](index.md) lists the other pages, and explains the terms."
 SIGNATURE_WIDTH = 100
 METHODS_WITHOUT_LIST_MAX = 5
 SHOWN_DECORATORS = {"abstractmethod", "classmethod", "staticmethod", "contextmanager", "pytest.fixture"}
@@ -54,12 +55,6 @@ class Omitted:
                 raise LookupError(f"docs/reference/contents.toml omits {missing}, which {owner} does not define")
 
 
-def definition_of(path: str) -> Definition:
-    if not (definition := find(path)):
-        raise LookupError(f"docs/reference/contents.toml selects {path}, but geraft does not define it")
-    return definition
-
-
 def kind_of(path: str) -> str:
     definition = definition_of(path)
     if isinstance(definition.node, ast.ClassDef):
@@ -74,10 +69,6 @@ def kind_of(path: str) -> str:
 def heading_of(path: str) -> str:
     """The kind distinguishes the anchors of names that differ only in case, such as Tracer and tracer."""
     return f"{kind_of(path)} `{path}`"
-
-
-def anchor(heading: str) -> str:
-    return "#" + re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
 def signature(definition: Definition) -> str:
@@ -109,6 +100,8 @@ class Document:
     omitted: Omitted
     opaque: list[str]
     notes: dict[str, str]
+    with_settings: set[Definition]
+    """The definitions whose settings are described in settings.md, and therefore not here."""
     method_headings: dict[Definition, str] = field(default_factory=dict)
     """The heading of each method that this file has described. Further classes that inherit the method link to it."""
 
@@ -145,7 +138,11 @@ class Document:
             yield f"```python\n{declaration(definition.name, definition.annotation, definition.default)}\n```"
         if bases := dict.fromkeys(self.public_bases(definition)):
             yield wrap(f"Subclass of {', '.join(bases)}.")
-        yield markdown(definition.doc, definition.members)
+        doc = without_settings(definition.doc) if definition in self.with_settings else definition.doc
+        yield markdown(doc, definition.members)
+        if path.startswith("geraft.errors."):
+            links = [self.link(each) for each in self.homes if definition in each.bases.values()]
+            yield wrap(f"Subclasses: {', '.join(links)}.") if links else ""
         if (init := definition.members.get("__init__")) and init.doc:
             yield markdown(f"Constructor: {init.doc}")
         yield from self.describe_members(definition)
@@ -167,6 +164,8 @@ class Document:
             for name, member in owner.members.items():
                 found[name] = member, member.doc or (found[name][1] if name in found else "")
         omitted = {name for each in definition.ancestry for name in self.omitted.members.get(each, [])}
+        if definition in self.with_settings:
+            omitted |= definition.fields.keys()
         is_enum = any(base.endswith("Enum") for base in definition.bases)
         return {
             name: (member, doc)
@@ -208,7 +207,11 @@ def facts(member: Definition, doc: str) -> tuple[object, ...]:
 def index(introduction: str, titles: dict[str, str]) -> str:
     """Return the first page of the reference. `titles` has the title of each other file by its name."""
     links = "\n".join(f"- [{title}]({name})" for name, title in titles.items())
-    return "\n\n".join(["# The Python API", *map(wrap, introduction.split("\n\n")), links, wrap(NOTICE)]) + "\n"
+    return "\n\n".join(["# Reference", *map(wrap, introduction.split("\n\n")), links, wrap(NOTICE)]) + "\n"
+
+
+def joined(blocks: Iterable[str]) -> str:
+    return "\n\n".join(filter(None, blocks)) + "\n"
 
 
 def generate() -> dict[str, str]:
@@ -220,9 +223,13 @@ def generate() -> dict[str, str]:
     for name, of_file in sections.items():
         for path in (path for section in of_file for path in section.paths(omitted)):
             homes.setdefault(definition_of(path), (name, path))
-    texts = {"index.md": index(contents["introduction"], {file["name"]: file["title"] for file in contents["file"]})}
+    titles = {file["name"]: file["title"] for file in contents["listing"]}
+    titles |= {file["name"]: f"API: {file['title']}" for file in contents["file"]}
+    texts = {"index.md": index(contents["introduction"], titles)}
+    texts |= {file["name"]: joined(listing_blocks(file, NOTICE)) for file in contents["listing"]}
+    parts = [part for file in contents["listing"] for part in file.get("section", [])]
+    with_settings = {found for part in parts for source in part.get("sources", []) if (found := find(source))}
     for file in contents["file"]:
-        document = Document(file["name"], homes, omitted, contents["opaque"], contents["notes"])
-        blocks = document.blocks(file["title"], file["text"], sections[document.name])
-        texts[document.name] = "\n\n".join(filter(None, blocks)) + "\n"
+        document = Document(file["name"], homes, omitted, contents["opaque"], contents["notes"], with_settings)
+        texts[document.name] = joined(document.blocks(file["title"], file["text"], sections[document.name]))
     return texts

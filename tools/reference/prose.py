@@ -10,7 +10,7 @@ import ast
 import posixpath
 import re
 import textwrap
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import groupby
 
 from .sources import load
@@ -23,7 +23,8 @@ ARGUMENTS = r"\((?:[^()`]|\((?:[^()`]|\([^()`]*\))*\))*\)"
 INLINE = re.compile(
     rf"""(?P<code>`[^`]+`)
     | (?P<document>\b(?:docs|plugins)/[\w/-]+\.md(?:\#[\w-]+)?)
-    | (?P<literal>\b\w+://[^\s"]*[\w/] | (?<![\w"])b?"[^\s"`]*"(?!\w) | --\w[\w-]* | (?:@|\*\*|\*\.)\w+(?:\.\w+)*)
+    | (?P<literal>\b\w+://[^\s"]*[\w/] | (?<![\w"])b?"[^\s"`]*"(?!\w) | --\w[\w-]* | (?:@|\*\*|\*\.)\w+(?:\.\w+)*
+        | (?<!\S)\.[\w-]+\*\.\w+)
     | (?P<word>\w+(?:[./-]\w+|{ARGUMENTS})*(?:=(?:\w+(?:\.\w+)*|"[^"`]*"))?)
     | (?P<special>[\\*<\[|~$`]|&(?=\#?\w+;))""",
     re.VERBOSE,
@@ -59,6 +60,15 @@ def wrap(markdown: str, marker: str = "") -> str:
     glued = re.sub(unbreakable, lambda found: found[0].replace(" ", "\0"), " ".join(markdown.split()))
     wrapper = textwrap.TextWrapper(WIDTH, marker, " " * len(marker), break_long_words=False, break_on_hyphens=False)
     return wrapper.fill(glued).replace("\0", " ")
+
+
+def table(header: list[str], rows: Iterable[list[str]]) -> str:
+    lines = [f"| {' | '.join(cells)} |".replace("|  |", "| |") for cells in (header, *rows)]
+    return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
+
+
+def anchor(heading: str) -> str:
+    return "#" + re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
 def example(text: str) -> str:

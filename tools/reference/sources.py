@@ -9,9 +9,11 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = [ROOT / "geraft", ROOT / "plugins/geraft-django/geraft_django", ROOT / "plugins/geraft-flask/geraft_flask"]
+SOURCES = ("geraft/**/*.py", "geraft_*/**/*.py", "geraft_*.py")
+"""The source files below the root, and below the directory of each plugin."""
 
 
 class Module:
@@ -221,9 +223,10 @@ def docstring_of_variable(value: ast.expr | None, following: ast.stmt | None) ->
 def source_files() -> dict[str, Path]:
     """Return the file of each module. Asking the file system would confuse geraft.Config and geraft.config on macOS."""
     return {
-        ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__"): path
-        for package in PACKAGES
-        for path in package.rglob("*.py")
+        ".".join(path.relative_to(top).with_suffix("").parts).removesuffix(".__init__"): path
+        for top in (ROOT, *ROOT.glob("plugins/*/"))
+        for pattern in SOURCES
+        for path in top.glob(pattern)
     }
 
 
@@ -236,3 +239,19 @@ def find(path: str) -> Definition | None:
     """Return the definition behind a name such as geraft.Client, or None if geraft has no such definition."""
     module, _, name = path.rpartition(".")
     return load(module).find(name) if module in source_files() else None
+
+
+def definition_of(path: str) -> Definition:
+    if not (definition := find(path)):
+        raise LookupError(f"docs/reference/contents.toml selects {path}, but geraft does not define it")
+    return definition
+
+
+def docstring_of(path: str) -> str:
+    """Return the docstring of a module or of a definition."""
+    return load(path).doc if path in source_files() else definition_of(path).doc
+
+
+def literal(path: str) -> Any:
+    """Return the value of a constant that consists only of literals."""
+    return ast.literal_eval(definition_of(path).value or "None")

@@ -20,6 +20,14 @@ from geraft.sites import SETTING_NAMES, HiddenText, Site, SiteSettings
 EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
 SETTING_FORMAT = 'GERAFT["{}"]'
 KEYS = (*SETTING_NAMES, "APP", "REAL_CACHE_IN_TESTS")
+"""The keys of the dict GERAFT. Besides the site settings, it has these two, which have no environment variables:
+
+- APP: The class of the replicated object, or its dotted path, such as "shop.state.Shop". The default class holds the
+  site's databases and caches. If you still need those, derive your class from Structures, and keep the name of the
+  existing data (docs/data/structures.md). Default: `Structures`.
+- REAL_CACHE_IN_TESTS: With True, the caches and sessions of the site's tests are in the real cluster, and not in
+  memory. Default: False.
+"""
 ALTERNATIVES = {"MEMBERS": "JOIN", "JOIN": "MEMBERS", "TLS_DIR": "SECRET"}
 
 

@@ -42,14 +42,20 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 
         STORAGES = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}, "staticfiles": ...}
 
-    The class has the methods of Django's storages. Its arguments are the keys of the storage's OPTIONS:
+    The class has the methods of Django's storages.
 
-    database: the name of the database in the cluster. Storages with the same name have the same files.
-    base_url: the URL at which `serve` is installed; by default MEDIA_URL.
-    bytes_max: the size limit of a file. A larger one raises CommandTooLarge.
-    allow_overwrite: whether `save` replaces a file of the same name, instead of choosing another name.
-    copies_directory: a local directory for the read-only copies that `path` returns. Without it, files have no path.
-    copies_bytes_max: the total size above which the least recently used copies are removed.
+    Its arguments are the keys of the storage's OPTIONS:
+
+    - bytes_max: The size limit of a file, in bytes or as a string such as `"20 MiB"`. A larger one raises
+      CommandTooLarge.
+    - database: The name of the database in the cluster. Storages with the same name have the same files, so sites that
+      share a cluster need different names.
+    - base_url: The URL at which the view `serve` is installed. Default: MEDIA_URL.
+    - allow_overwrite: With True, a new file replaces a file of the same name. By default, the new file gets another
+      name.
+    - copies_directory: A local directory, such as "/var/tmp", for the read-only copies that path() returns. Without it,
+      path() raises NotImplementedError.
+    - copies_bytes_max: The total size above which the least recently used copies are removed.
     """
 
     database: str = "uploads"

@@ -69,8 +69,10 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
 
     The backend accepts these OPTIONS:
 
-    - RESULT_SECONDS: how long results are kept; one day by default.
-    - ATTEMPTS_MAX: the maximum number of times that a task is started; 3 by default.
+    - ATTEMPTS_MAX: A task runs again if its task worker dies. After this many attempts, the task counts as failed.
+      Default: 3.
+    - RESULT_SECONDS: How long results and failed tasks are kept. The default is one day. None means no limit. Default:
+      86400.
 
     If a worker loses its lease, a second worker may run the same task. Before the first worker stores a failure, it
     checks that the task is not SUCCESSFUL. The check and the write are not atomic, so a success between them is

@@ -111,17 +111,23 @@ class GeraftCache(BaseCache):
 
     The class has the methods of cachelib's caches, such as get(), set() and delete().
 
-    name: the name of the cache. Sites with different secret keys get separate caches under the same name.
-    store: the Structures object that holds the cache, by default the object of the current site. If you pass a store,
-    all sites that use the same name share one cache.
-    default_timeout: the lifetime in seconds of an item that is set without a timeout; 0 for no expiry.
-    maxsize: the number of items above which the oldest ones are removed; 0 for no limit.
-    bytes_max: the size above which the oldest items of more than 4 KiB are removed; 0 for no limit.
-    secret_key: the key that signs the values. The default is the site's SECRET_KEY, or no key if you pass a store.
-    signed_only: treat values without a valid signature as missing, including values written by releases before 0.3.0.
-    Without this option, anyone with access to the cluster can forge a value, such as a session. With it, a missing key
-    raises ConfigError.
-    batch_fills: write the sets that follow misses in a GET or HEAD request as one entry, when its view has returned.
+    It has these arguments:
+
+    - name: The name of the cache. Sites with different secret keys get separate caches under the same name.
+    - store: The Structures object that holds the cache. If you pass a store, all sites that use the same name share one
+      cache. Default: the site's object.
+    - default_timeout: Lifetime in seconds of an item that is stored without a timeout. 0 means no expiry.
+    - maxsize: The number of items above which the oldest ones are removed. 0 means no limit.
+    - bytes_max: The size in bytes above which the cache drops its oldest items of more than 4 KiB. 0 means no limit.
+      With Flask-Caching, the default is 64 MiB unless you set the limit on items. It has no effect below feature level
+      7.
+    - secret_key: The key that signs pickled values. If you pass `store`, there is no default key. Default: SECRET_KEY.
+    - signed_only: With True, values without a valid signature count as missing, including values written by releases
+      before 0.3.0, and a missing key raises ConfigError. Without this option, anyone with access to the cluster can
+      forge a value, such as a session.
+    - batch_fills: With True, the `set` calls that follow cache misses in a GET or HEAD request are sent as one write,
+      when its view has returned (docs/sites/caches.md). It has no effect below feature level 6.
+    - ignore_delete_many_errors: Accepted for compatibility with other caches of cachelib.
 
     Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code in this
     process. Without a key nothing is pickled. The cache then accepts only the types that replicated objects support,
@@ -600,10 +606,15 @@ class _CacheOfSite(GeraftCache):
 def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: dict[str, Any]) -> GeraftCache:
     """Create the cache for Flask-Caching. Name this function in the setting CACHE_TYPE.
 
-    CACHE_THRESHOLD sets maxsize, 100,000 by default. CACHE_ARGS may contain the name of the cache, and CACHE_OPTIONS
-    other arguments of GeraftCache. Sites of one cluster with different CACHE_KEY_PREFIX have separate caches.
+    It reads these keys of the configuration:
 
-    Unless you set the limit on items, the default of bytes_max is 64 MiB.
+    - CACHE_THRESHOLD: Maximum number of items. 0 means no limit. A full cache drops the oldest third of its items, even
+      items that are in use. If you keep sessions in this cache, set it to 0, so that visitors are not logged out.
+      Default: 100000.
+    - CACHE_DEFAULT_TIMEOUT: Lifetime in seconds of an item that is stored without a timeout. Default: 300.
+    - CACHE_KEY_PREFIX: Each prefix selects a separate cache. Default: that of Flask-Caching.
+    - CACHE_ARGS: A list whose first item is the name of the cache. It takes precedence over CACHE_KEY_PREFIX.
+    - CACHE_OPTIONS: A dict of further arguments of GeraftCache, such as `{"batch_fills": True}`.
     """
     prefix = config["CACHE_KEY_PREFIX"]
     name = args[0] if args else "cache" if prefix in (None, "", PREFIX) else f"cache {prefix}"

@@ -1,4 +1,13 @@
-"""Settings of the extension, from app.config or else from the environment."""
+"""Settings of the extension, from app.config or else from the environment.
+
+Other Flask extensions keep their data in geraft if app.config has these keys:
+
+- SQLALCHEMY_DATABASE_URI: For Flask-SQLAlchemy, set it to "sqlite+geraft://", with optional URL parameters.
+- CACHE_TYPE: For Flask-Caching, set it to "geraft_flask.cache.flask_caching".
+- SESSION_TYPE: For Flask-Session, set it to "cachelib".
+- SESSION_CACHELIB: For Flask-Session, also set this key to GeraftCache("sessions").
+- RATELIMIT_STORAGE_URI: For Flask-Limiter, set it to "geraft://".
+"""
 
 from __future__ import annotations
 

@@ -53,10 +53,13 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
 
     Settings of the Celery app:
 
-    geraft_store: the Structures object that geraft.open returned, a function that returns it, or "package.module:name"
-    of either.
-    geraft_name: a name that must differ for each app of a cluster.
-    geraft_lease_seconds: the time after the death of the active beat until another one can take over.
+    - geraft_store: The Structures object that geraft.open returned, a function that returns it, or the
+      "package.module:name" of either. In Django's settings, write `CELERY_GERAFT_STORE = "geraft_django:store"`.
+      Required.
+    - geraft_name: Beats with the same name elect one active beat. Each Celery application of a cluster needs its own
+      name. Default: `celery beat`.
+    - geraft_lease_seconds: How long after a failure of the active beat another beat takes over. The active beat writes
+      to the cluster three times in each such period, so a higher value causes fewer writes. Default: 1.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:

@@ -34,7 +34,18 @@ CALL_SECONDS = 30.0
 """Time limit of a call, long enough for an election."""
 
 COMMON_OPTIONS = ("store", "id", "members", "tls", "name", "global_keyprefix")
-"""Options of both the broker and the result backend."""
+"""Options of both the broker and the result backend.
+
+- members: The member list, in the form `n1=host:port,n2=host:port`. Without it, a Celery process never runs the node
+  itself. Default: GERAFT_MEMBERS.
+- id: The name of the node in the cluster. Default: detected.
+- tls: The directory that holds a certificate. Use it instead of GERAFT_SECRET. Default: GERAFT_TLS_DIR.
+- store: A Structures object to use instead of the URL, or a function that returns one. Write it as
+  "package.module:name".
+- name: A prefix for the names under which the cluster stores queues and results. Default: `kombu` for the broker,
+  `celery` for results.
+- global_keyprefix: An additional prefix, as with Redis.
+"""
 IDLE_OPTIONS = {
     "visibility_timeout": "a worker keeps its messages while it lives, and for lease_seconds after its death",
     "priority_steps": "there are ten priorities, and 9 comes first, while 0 comes first with Redis",
@@ -115,7 +126,7 @@ def _split_url(url: str) -> SplitResult:
 def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
     """Return the cluster location that the URLs name: either one directory, or several members. Raises ConfigError.
 
-    options: the transport options, of which store, id, members and tls are used (docs/sites/celery.md). Defaults come
+    options: the transport options, of which store, id, members and tls are used (see COMMON_OPTIONS). Defaults come
     from GERAFT_MEMBERS and GERAFT_TLS_DIR, as in geraft-flask.
 
     This function ignores a Redis-style database number after a member's address. The broker accepts only /0, because a
@@ -182,7 +193,7 @@ def check_options(options: Mapping[str, Any], known: Collection[str] = ()) -> No
             _log_idle(option)
             continue
         close = get_close_matches(str(option).lower(), [*COMMON_OPTIONS, *known, *IDLE_OPTIONS], n=1)
-        remedy = f"did you mean {close[0]!r}?" if close else "remove it; docs/sites/celery.md lists the options"
+        remedy = f"did you mean {close[0]!r}?" if close else "remove it; docs/reference/settings.md lists the options"
         raise ConfigError(f"geraft has no transport option {option!r}: {remedy}")
 
 

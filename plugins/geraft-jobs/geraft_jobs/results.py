@@ -68,11 +68,10 @@ class _TaskState(NamedTuple):
 class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     """Stores results in a dict of the cluster, where they expire. Waiting callers watch the dict.
 
-    Options in result_backend_transport_options, in addition to those of place_of():
+    Besides places.COMMON_OPTIONS, result_backend_transport_options may have this option:
 
-    name: the prefix for the names of the structures in the cluster.
-    global_keyprefix: the prefix of the keys.
-    retry_policy: a dict whose "timeout" is the time limit of a call.
+    - retry_policy: A dict whose key `timeout` is the timeout of one call to the result backend, in seconds. Default:
+      `{"timeout": 10}`.
 
     While the cluster can't be reached, a worker waits as outages.py describes, and get() waits until its timeout. Other
     calls raise BackendGetMetaError or BackendStoreError.
@@ -81,6 +80,9 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     with EncodeError. In both cases the task is not run again. get(timeout=...) raises Celery's TimeoutError at most
     about a second late. Starting a chord writes to the result backend first. So during an outage even
     chord.apply_async(retry=False) waits for the time limit of a call, and then raises BackendStoreError.
+
+    Below feature level 7, a chord must end within `result_expires` after its start. Otherwise neither its body nor its
+    error handlers run. At feature level 1, the body of a chord may be sent twice.
     """
 
     supports_autoexpire = True

@@ -86,6 +86,14 @@ OPTIONS = (
     *("body_encoding", "deadletter_queue", "polling_interval", "connect_retries_timeout", "callback", "errback"),
     *("max_retries", "interval_start", "interval_step", "interval_max", "on_revive", "retry_errors"),
 )
+"""The options that only the broker has. Apart from those of kombu, they are:
+
+- lease_seconds: How soon the messages of a dead task worker are delivered to another task worker. Default: 30.
+- attempts_max: After this many failed deliveries, a message is set aside as a dead letter. 0 means no limit. Default:
+  50.
+- queue_order_strategy: How a task worker serves several queues: in turns (`round_robin`), in the given order
+  (`priority`), or by name (`sorted`). Default: `round_robin`.
+"""
 ORDERS = ("round_robin", "priority", "sorted")
 
 _in_loops: dict[Transport, int] = {}

@@ -249,9 +249,9 @@ def test_metrics_in_dashboard_alerts_and_readme_exist(
             "summary",
             "description",
         }
-    readme = set(re.findall(r"`(geraft_\w+)`", (PLUGIN / "README.md").read_text()))
+    listed = set(re.findall(r"`(geraft_\w+)` \|", (PLUGIN.parents[1] / "docs/reference/metrics.md").read_text()))
     families = {*geraft_prometheus.GAUGES, *geraft_prometheus.HISTOGRAMS}
-    assert readme == families | {name for name in names if name.endswith("_total")}
+    assert listed == families | {name for name in names if name.endswith("_total")}
 
 
 @pytest.mark.slow

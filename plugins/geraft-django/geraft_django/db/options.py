@@ -20,7 +20,23 @@ DEFAULTS: dict[str, Any] = {
     "isolation_level": "serializable",
     "overlap": False,
 }
-"""All OPTIONS with their defaults."""
+"""All OPTIONS with their defaults.
+
+- isolation_level: With `"read committed"`, an atomic() block takes the write lease only at its first write or
+  select_for_update(). Default: "serializable".
+- transaction_mode: When a serializable atomic() block takes the write lease. With "IMMEDIATE", the block waits for the
+  lease at its first statement. From then on, no other transaction can make the block fail. With "DEFERRED", the block
+  does not ask for the lease until its first write. That write fails if another transaction has committed since the
+  block's first read. You can't combine "DEFERRED" with `"read committed"`. Default: "IMMEDIATE".
+- overlap: With True, a transaction may begin before the previous commit is on disk (docs/concepts/transactions.md).
+  This raises the write rate of a busy site. Default: False.
+- timeout: How many seconds a statement waits for the write lease before it fails with "database is locked". Default:
+  20.
+- idle_seconds: A transaction that runs no statement for this long is rolled back. Raise it for a data migration with
+  long computations. Default: 60.
+- init_command: SQL statements to run on each new connection, separated by semicolons.
+- cached_statements: How many prepared statements a connection keeps. Default: 128.
+"""
 TRANSACTION_MODES = ("DEFERRED", "EXCLUSIVE", "IMMEDIATE")
 READ_COMMITTED = "read committed"
 ISOLATION_LEVELS = ("serializable", READ_COMMITTED)

@@ -21,7 +21,12 @@ _early: EarlyCommand | None = None
 
 
 class Command(BaseCommand):  # type: ignore[misc]
-    help = "Look at the cluster of this site and run it: manage.py geraft status, backup, monitor, transfer ..."
+    help = (
+        "Run a command of geraft for the cluster of this site, as in `manage.py geraft status`. The command reaches the"
+        " local node through a Unix socket in the data directory, as `flask geraft` and `geraft db` do. So it also"
+        " works in a second container with the same volume and the same user. It reaches the other members over TCP."
+        " With addresses in --seeds or GERAFT_SEEDS, it uses TCP for the local node too."
+    )
     requires_system_checks = ()
 
     def run_from_argv(self, argv: list[str]) -> None:
