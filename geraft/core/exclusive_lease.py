@@ -7,6 +7,10 @@ itself must not let another server lead before that time either:
 - The target of a transfer is asked to take over only after that time (transfer.py).
 - A deposed leader neither votes nor campaigns until that time (roles.py).
 - A change of the voters waits if it would let the others elect a leader before that time (allows_voter_change).
+
+RaftNode.lease_seconds runs on any thread. It first reads whether the lease is in use, then its end time, and finally
+the clock. That order is safe, because the leader marks the lease as in use only after it has guaranteed the current end
+time. It also guarantees each end time that it sets afterwards.
 """
 
 from __future__ import annotations

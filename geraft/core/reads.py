@@ -155,6 +155,14 @@ def confirming_term(raft: RaftState) -> int:
     The request is enough if this follower and the leader together are a quorum. Call this after the read has arrived:
     the result then proves that we had voted for no later leader at that time. The function changes nothing, and any
     thread may call it.
+
+    Another thread reads the term, the leader's id, the term of the last heartbeat, and finally whether the store has
+    lost data. That is safe for three reasons:
+
+    - A term only rises, and it rises before the server sends a vote in the new term.
+    - When the follower sends the request, it checks that its term has not changed. The leader checks the request in its
+      node loop, and accepts it as proof only if it carries the leader's own term.
+    - A follower records the term of a heartbeat only after it has checked its store for lost data.
     """
     term, leader_id = raft.term, raft.leader_id
     if raft.store_membership.heartbeat_term != term or raft.lost_data:

@@ -3,6 +3,19 @@
 The fields of the Raft algorithm (dissertation, figure 3.1) are attributes of RaftState itself. All other state belongs
 to one of the parts in geraft.core.parts, or to the Leadership. Code outside the core may read the state, but changes it
 only through Raft.step.
+
+Only the node loop calls Raft.step, which never yields, so the other greenlets of its thread never see a half-finished
+step. Other threads read the state without a lock. They may see a half-finished step, or two values of different steps.
+Their code follows these rules, which rely on the GIL:
+
+- Use a value only as a hint, unless a docstring or comment at that read shows why you can rely on it. For example, any
+  thread may read the role to route a call, because the node loop or the leader corrects a wrong route.
+- If a field may become None, read it only once, into a local variable.
+- Copy a dict or a list before you iterate over it.
+- Never call Log.term_at or Log.cached while the node loop runs. They read several lists, which a step changes one after
+  the other.
+
+A Configuration or an EntryId is never seen half changed, because it is immutable and a step replaces it as a whole.
 """
 
 from __future__ import annotations
@@ -190,7 +203,12 @@ class RaftState:
 
     @property
     def durable_index(self) -> int:
-        """The last entry of the log that is on disk."""
+        """The last entry of the log that is on disk.
+
+        A new leader may replace uncommitted entries, and the old ones stay on disk for a moment. A step that replaces
+        entries lowers this index before it raises the commit index. So another thread first reads the commit index or
+        the applied index, and then this one. Up to the lower of the two, the store holds exactly the committed entries.
+        """
         return self.writes.durable_index
 
     @property

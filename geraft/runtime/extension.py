@@ -3,7 +3,8 @@
 It is private: users' apps do not implement it, and it may change with each release. startup/lifecycle.py has the order
 in which a node calls the hooks of its start and stop. node_view.py has what an extension may use of its node.
 
-Each hook names the applications that need it:
+The hooks are grouped by their moment, and a comment above each group names the thread that calls them. Each hook names
+the applications that need it:
 
 objects              ReplicatedObject (objects/extension.py)
 databases            geraft.db, whose extension is also that of an object (pages/extension.py)

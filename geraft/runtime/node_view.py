@@ -24,7 +24,11 @@ CallLater = Callable[[float, Callable[[], None]], None]
 
 
 class RaftView:
-    """Read-only facts about the core. Outside of the node loop, a value may be outdated."""
+    """Read-only facts about the core. Outside of the node loop, a value may be outdated.
+
+    So no safety rule may depend on such a value. For example, the voters and the peers only decide whether the applier
+    postpones writing database pages, or makes a snapshot that refers to files.
+    """
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -71,7 +75,11 @@ class RaftView:
         return marks[-1].wall_us if marks else 0
 
     def log_base_index(self) -> int:
-        """Return the last entry that was cut from the log."""
+        """Return the last entry that was cut from the log.
+
+        The applier deletes the recorded outcomes up to it. An outdated value is harmless, because the index only rises,
+        and a snapshot covers all entries up to it.
+        """
         return self._raft.log.base.index
 
     def log_holds(self, entry: EntryId) -> bool:

@@ -1,4 +1,10 @@
-"""NodeServices: the interface through which the transport reaches a node."""
+"""NodeServices: the interface through which the transport reaches a node.
+
+The threads that exchange messages with peers read the configuration, the peers' store ids and the cluster's birth
+without a lock. They may see an outdated configuration, but only one that was in force at some time. Acting on it has
+the same effect as a delay in the network, and a wrongly refused message has the same effect as a lost one. For an
+admitted message, Raft.step checks the sender's store id again.
+"""
 
 from __future__ import annotations
 

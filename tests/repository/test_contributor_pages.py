@@ -7,6 +7,8 @@ import re
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 
@@ -19,10 +21,11 @@ def test_every_test_that_the_table_of_the_original_names_exists() -> None:
         assert not name or f"def {name}(" in (ROOT / path).read_text(), f"{path}::{name}"
 
 
-def test_every_place_in_the_table_of_the_architecture_exists() -> None:
-    table = (DOCS / "internals/architecture.md").read_text().partition("## Where is what")[2].partition("\n## ")[0]
+@pytest.mark.parametrize(("heading", "count"), [("Where is what", 40), ("Threads that read the core", 10)])
+def test_every_place_in_the_table_of_the_architecture_exists(heading: str, count: int) -> None:
+    table = (DOCS / "internals/architecture.md").read_text().partition(f"## {heading}")[2].partition("\n## ")[0]
     places = re.findall(r"`([\w/-]+\.(?:py|proto))`(?:, `(\w+)`)?", table)
-    assert len(places) > 40
+    assert len(places) > count
     for name, symbol in places:
         path = ROOT / name if name.startswith(("plugins/", "proto/")) else ROOT / "geraft" / name
         assert re.search(rf"\b{symbol}\b", path.read_text()), f"{name} has no {symbol}"

@@ -1,4 +1,4 @@
-"""Other threads read the core without a lock (docs/internals/architecture.md), so a step may come between two of their
+"""Other threads read the core without a lock (geraft/core/state.py), so a step may come between two of their
 reads."""
 
 from __future__ import annotations

@@ -36,7 +36,8 @@ class StoreMembership:
     def __init__(self, *, is_newcomer: bool) -> None:
         self.is_newcomer = is_newcomer
         # A leader's heartbeat names the store that the leader has on record for our id. True if the last such heartbeat
-        # named our store, or if we have become the leader since.
+        # named our store, or if we have become the leader since. It allows other threads to report the node as ready,
+        # so a step sets catch_up_index first.
         self.is_counted = False
         self.heartbeat_term = 0  # the last term in which a heartbeat has checked our store for lost data
         # This server has caught up once it has applied catch_up_index. That is the position which the leader of

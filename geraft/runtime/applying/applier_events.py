@@ -122,7 +122,13 @@ class NodeApplierEvents(ApplierEvents):
 
 
 def cluster_access(raft: Raft, events: LoopEvents, transport: PeerTransport) -> ClusterAccess:
-    """Return the functions through which the applier reaches the core and the leader."""
+    """Return the functions through which the applier reaches the core and the leader.
+
+    Except for committed_index (see RaftState.durable_index), a value may change right after the read, so no safety rule
+    depends on it. An outdated role or leader is harmless at a costly entry, because the first committed verdict counts,
+    whichever node has proposed it. The voters and the newest state check only decide whether the applier hashes the
+    state or requests a repair.
+    """
 
     def ask_leader(on_answer: Callable[[int, int], None]) -> None:
         if events.is_open and (leader_id := raft.leader_id):

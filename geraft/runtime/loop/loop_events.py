@@ -37,6 +37,10 @@ class LoopEvents:
 
     The threads of a node start before its core and its inbox exist, and end after the loop. So is_open is true only
     while the node runs, and events at other times are dropped.
+
+    The log writer and the threads that receive messages read the role, the commit index and the followers' progress
+    here, but only to decide whether to wake the loop. An outdated value only causes a delay, because the loop handles
+    every queued event at its next tick at the latest.
     """
 
     inbox: Inbox

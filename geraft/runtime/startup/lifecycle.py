@@ -36,6 +36,15 @@ A node ends in this order, whether it is stopped or fails:
 7. The node releases its hub.
 
 A failing node takes steps 1 to 4 by itself, and the other steps when stop() is called.
+
+The threads of a start and a stop read the core, which is safe for these reasons:
+
+- The starting thread reads the log's configurations and terms. The applier reads them in on_start, and for the last
+  snapshot. Raft.step can't run at these times: the replay begins only after on_start, and the last snapshot is
+  requested only after the node loop has ended. A thread that waits for a join after the loop has begun reads only the
+  leader's id.
+- The stopping thread reads whether the node leads, and which peers are connected. If it then requests a transfer of
+  leadership, the node loop checks that request again. Any polling of the core during a stop runs on the hub.
 """
 
 from __future__ import annotations
