@@ -5,6 +5,38 @@ list_history.py checks the transactions of a database, and cache_history.py the 
 Two workers open each node's directory: one runs the node, and the other is attached. The modes with read leases
 add a reader to each machine. The seed decides the plan of faults, not their effects. After a failure, the directory
 with history.jsonl and the logs is kept.
+
+The transactions read lists and append unique values to them. There are writers, plain readers, readers that hold the
+write lease, single statements, and transactions of 300 database pages. Phases with a single caller alternate with
+phases in which the callers compete. No committed append may be lost or doubled, and no failed one may be present. No
+read may show a lost value, an intermediate state or another order. The modes add these checks:
+
+default         Dependencies and real time form no cycle.
+overlap, mixed  The same, but the reads of a failed transaction are not checked if it has overlap=True and may have
+                taken the write lease.
+read committed  Through Django, every cycle includes a read-write dependency, and each query sees the commits that were
+                acknowledged before it.
+lease           The same as default, with consistency="lease". Real time also orders the transactions that only read.
+lease cache     The calls of a cache are linearizable, with up to 100 writes a second.
+sparse cache    The same, with up to 4 writes a second. Only sparse writes reliably expose a leader that ignores read
+                leases. Otherwise a follower that is cut off usually has an unapplied entry, which keeps it from
+                answering alone, and so hides the bug.
+
+The reader of the last three modes never takes over its node, so after the node has died, it keeps using the last
+published read lease. Each fault begins while all nodes hold read leases. A run passes only if followers answer more
+than a fifth of all reads under their read leases.
+
+In the two cache modes, nine processes with two threads each use a site's cache with consistency="lease", and so keep
+values in their own memory. They call get, get_many, set, set_many, add, incr, delete and clear. Two out of five values
+have a time to live, and must be gone after any write that began at least a second after their expiry. Values that
+expire early, full caches and clocks that are set are not covered. Besides the faults of the mode "lease", a node with a
+read lease is cut off until it needs a snapshot, while its workers keep their values. A run of these modes fails unless
+all of the following have happened:
+
+- Every process has answered reads from its own memory, before and after each fault.
+- The node that was cut off has installed a snapshot.
+- Each method of the cache has succeeded.
+- A value that a process kept in its memory has expired.
 """
 
 from __future__ import annotations
@@ -428,7 +460,7 @@ class Run:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mode", choices=MODES, default="default")
     parser.add_argument("--faults", type=int, default=10)
     parser.add_argument("--seed", type=int, default=1)

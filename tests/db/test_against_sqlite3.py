@@ -1,7 +1,17 @@
 """Drawn steps on two or three connections give the same results on geraft.db as on `sqlite3` in WAL mode.
 
 All connections run in one thread with timeout=0, so the order of the steps decides every lock. A failure prints its
-steps. `make prove` runs this file as a program, with more examples.
+steps. `make prove` runs this file as a program, with more examples. To cover a new SQL statement, add it to
+drawn_steps.py.
+
+An example has about 50 steps, and a failing one is shrunk to the steps that cause the difference. The steps are
+transactions in each mode, savepoints, DML with conflict clauses and RETURNING, executemany, scripts, DDL, triggers,
+foreign keys, half-read cursors, temporary and attached tables, changes() and its relatives, user functions, VACUUM and
+reconnecting.
+
+After each step, the test compares the rows, description, rowcount, lastrowid, in_transaction, total_changes, the calls
+of a user function, and the class and primary code of an error. At the end, it compares the rest of each open result,
+and all schemas and rows after integrity_check.
 
 Allowed differences
 -------------------

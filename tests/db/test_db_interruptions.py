@@ -1,6 +1,19 @@
 """An exception strikes at each point of a transaction: in each callback of the VFS, and in each step of a commit.
 
-The program catches it and goes on, which is the worst that a program can do. `find_faults` has the guarantees.
+The program catches it and goes on, which is the worst that a program can do.
+
+The exception, like that of a signal handler, strikes at each entry to a function and at each return. The disk is also
+full at each write to a temporary file. Together these are about 8,000 points, in small transactions and in large ones
+that send database pages ahead of their commit. `find_faults` checks these guarantees:
+
+- The exception reaches the program.
+- The statements that have returned are committed together or not at all.
+- If commit() returns, the transaction is committed.
+- The write lease passes to the next writer.
+- The connection works again after a rollback.
+
+A statement that is interrupted before it has reached SQLite has no effect. The transaction then stays open, as it does
+with sqlite3.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Histories of default reads on real processes, while a cluster grows from one voter to three and shrinks (rule 43).
 
+The workers use a database or a cache. The first node is killed or suspended before, during and after the changes, and
+its leadership moves away. Whenever it is the only voter, each of its three workers must answer reads without a message.
+The node's records last an hour in these runs, so their expiry can't hide a stale read.
+
 In some runs, the first machine is reset to an image from before the growth (rule 48).
 """
 

@@ -1,4 +1,10 @@
-"""Histories of appends to lists on real processes under faults (list_run.py), and the proof that the check can fail."""
+"""Histories of appends to lists on real processes under faults (list_run.py), and the proof that the check can fail.
+
+A long run injects 50 faults in each mode, which kill, suspend or cut off processes. They hit attached workers,
+followers, the leader, and the holder of the write lease just before its commit. They also take out both workers of a
+node until that node needs a snapshot. The history must pass the checks of its mode, and writes must continue after each
+fault. SQLite's integrity_check must find no damage, and all nodes must have equal database pages.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Damaged files and failing calls lead to the right data, or to an error and the right data after a repair."""
+"""Damaged files and failing calls lead to the right data, or to an error and the right data after a repair.
+
+The tests flip single bits in each kind of block of a page store, and simulate a full disk at each write.
+"""
 
 from __future__ import annotations
 

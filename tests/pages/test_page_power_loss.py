@@ -3,6 +3,9 @@
 A generated log is applied, with cleaning, restarts, and snapshots of both kinds that are made, fetched and deleted. On
 each disk that a failure could leave, the app starts from a snapshot that its log store has recorded, and applies the
 rest of the log. The log store itself is durable: tests/storage/test_power_loss.py proves that.
+
+The power fails after each write, sync, rename and deletion. The disk then keeps none, all or a torn part of the data
+that was not synced, which gives about 2,000 disks for each seed. The node must recover every acknowledged commit.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The page store has the versions of a model, whatever the node does, and so have readers in other processes.
 
 The seed decides all steps of the node. Only the moments at which the readers look depend on the machine.
+
+The steps include restarts, cleaning, and snapshots that are late, dropped or fetched. Each reader must see exactly its
+version, and the page store must keep exactly the files that are still needed. Cleaning must end within its bounds.
 """
 
 from __future__ import annotations

@@ -1,6 +1,30 @@
 """The properties of listed machines (docs/internals/hazards.md, rule 21), judged with knowledge of all machines.
 
 A history is the sequence of entries that a cluster commits after one founding, restore or recovery.
+
+Every run must have these properties:
+
+- No leader overwrites or continues the log of another cluster.
+- After a cluster is created, restored or recovered, its nodes commit only one sequence of entries.
+- A log store that is up to date is never set aside as outdated.
+- A node with an up-to-date log store stops only if its settings are wrong, or if it meets another cluster that takes
+  precedence. That cluster takes precedence if it comes from a later restore or recovery, or has at least as many
+  voters.
+
+If the cluster has a secret, these properties must hold too:
+
+- Empty nodes create no cluster while a machine in their member list has data.
+- A sole voter acknowledges no write while another leader exists.
+- A deploy keeps a majority running.
+- After the faults have ended, a cluster that has a quorum makes all machines in the member list voters.
+
+No protocol can detect the following two cases, so the checks leave them out:
+
+- A sole voter starts from an older disk image, and no node in its member list answers with a later configuration. Its
+  writes count as those of a separate cluster. If that cluster has or gets other members, the run ends.
+- A voter starts from an older disk image, and takes part in Raft before any leader has detected its loss of data. If
+  this voter follows a deposed leader, the run ends. If it votes, the run ends only when the new leader lacks a
+  committed entry, or shares its term with another leader.
 """
 
 from __future__ import annotations

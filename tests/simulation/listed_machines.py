@@ -4,6 +4,24 @@
 
 A violation is printed with the story of its seed. This file has the operator, listed_checks.py the properties,
 listed_node.py a process, listed_directory.py its data, and listed_network.py time and messages.
+
+The simulation runs the real core, startup code, feature levels and readiness check on up to five machines. Threads,
+sockets and the state machine are imitated, and no log is compacted. These things vary:
+
+- Data directories are lost, returned later, reset to an earlier disk image, copied to another member, or started twice.
+- Member lists grow from one machine to three and then five, or are shorter or longer. A cluster may have no secret, or
+  a secret that names a cluster.
+- The operator restores, also the same backup twice or with one machine forgotten. The operator also recovers, and makes
+  deploys that wait only for readiness.
+- The faults are crashes, partitions, lost and late messages, and outdated answers.
+
+In three cases, a node stays unready until the operator intervenes:
+
+- A data directory dates from before its cluster got an identity, and the leader or all other members have new log
+  stores. The operator empties the directory.
+- A member was removed, and no other log store has taken over its node id. The operator empties its directory.
+- A backup was restored twice, and a node with an empty log has had contact with the leader of the first restore. The
+  operator restarts the node.
 """
 
 from __future__ import annotations

@@ -1,5 +1,21 @@
 """Read leases in the simulator (docs/internals/hazards.md, rule 33). test_found_mutations.py breaks each part of the
-rule."""
+rule.
+
+The simulated nodes take read leases with every third seed (2, 5, 8 and so on), unless idle groups may stop their
+heartbeats. Each machine has a worker that reads under its node's lease, even while the node is suspended or dead.
+Further faults cut off, restart or remove a holder, or replace the leader while a lease is valid. In runs with
+membership changes, one holder returns with an empty log store at the end.
+
+The simulator checks the answers to reads, and also the leases themselves:
+
+- At each commit, the read index of every lease that is valid by its holder's clock must cover all committed entries.
+- A read of one register need not wait for unapplied writes to other registers. The list of unapplied entries that the
+  read examines must end exactly at the read index.
+- A node must not replace a log entry without first dropping its lease.
+
+A real node shares its lease with workers through shared memory, a file and a socket. The simulator keeps only the
+record of the lease, so it does not test the record's checksum, the file's header or the socket.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,31 @@
 """A simulated cluster with writers of a database, and the checks of their transactions. One seed decides a run.
 
 python writers_cluster.py MODE FIRST_SEED END_SEED [--trace]
+
+The real code for write leases and commits runs with a page store in memory. Six to eight writers follow the protocol of
+geraft.db, with and without the option `overlap`. Some record their write leases in the log, and some send database
+pages ahead of their commit. Their client sessions may close, and the nodes may hold read leases.
+
+Every mode checks these properties:
+
+- The commits form one chain, and each transaction has read the database pages of the version on which it commits.
+- Only a writer with `overlap` ever reads a version that is not yet committed.
+- A successful transaction has read only durable database pages. It has seen every commit that was acknowledged before
+  it asked for the write lease.
+- An aborted transaction is never committed.
+- At the end of a run, all writers make progress, each call has exactly one answer, and no write lease is still held.
+
+The mode selects the faults, and adds further checks:
+
+calm       There are no faults. No transaction may abort, and a small transaction must take one log entry. Transactions
+           must run one at a time, in the order of their arrival at the leader. Writers that imitate release 0.3.0 are
+           exempt from the checks of the order and of the number of entries.
+handovers  The leadership is transferred, and the leader crashes. The node of the current writer may notice the change
+           0.3 s late. A transaction without `overlap` must still succeed, unless its own node crashes. No node may
+           renew a write lease that has ended.
+faults     The usual faults of the simulator occur, except for membership changes and older copies of log stores. In
+           addition, writers die or are suspended. Leaders lose commits that they have appended, or wake up from a pause
+           after they were deposed.
 """
 
 from __future__ import annotations
