@@ -79,7 +79,21 @@ class Consistency(IntEnum):
     LINEARIZABLE = 0
     """The read sees every write that was acknowledged before the read began."""
     LEASE = 1
-    """Like LINEARIZABLE, but relies on clocks, so that a node with a read lease answers without asking others."""
+    """Like LINEARIZABLE, but relies on clocks, so that a node with a read lease answers without asking others.
+
+    The read still asks the leader in these cases:
+
+    - The node has no read lease. It needs about 0.3 seconds to get its first one, and stops renewing it after a minute
+      without such reads. After it has delayed writes, it gets none for 1 to 64 seconds. Below feature level 5, no
+      follower gets a read lease.
+    - A write that may change the result is in progress. Writes to other cache keys, other structures or other
+      databases do not count.
+    - More than 64 entries or 256 KiB wait to be applied on the node.
+    - The read comes from a Client that sends its reads to the leader, as it does unless read_from is "any".
+
+    Until ten minutes after the cluster's last read lease, each new leader waits for read leases to expire before it
+    commits.
+    """
     STALE = 2
     """The read sees the state of the asked node, which may lack the newest writes."""
     REACHED = 3

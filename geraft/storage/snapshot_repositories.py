@@ -201,7 +201,7 @@ class FsspecRepository(SnapshotRepository):
 
     A snapshot file gets its final name only when it is completely written. Every file ends with its length and
     checksum, so a partial file is never read as a snapshot. On the local file system files are synced; elsewhere
-    durability depends on the file system.
+    durability depends on the file system. On the local file system, only the owner of a snapshot can read it.
 
     Raises ConfigError if fsspec or the package for the URL's protocol is missing. Also raises ConfigError for a network
     file system in a process patched by gevent, because the event loop of fsspec does not work there.

@@ -106,7 +106,7 @@ class ObjectCalls:
         if not is_valid:
             wrong = random.choice((*WRONG_ARGUMENTS, self.values.value()))
             if self.reference.level == 1 and isinstance(wrong, set | frozenset):
-                wrong = sorted(wrong, key=pack)  # level 1 iterates over it in hash order: see docs/older-upgrades.md
+                wrong = sorted(wrong, key=pack)  # level 1 iterates over it in hash order
             arguments[random.randrange(len(arguments))] = wrong
         return GeneratedCall(attribute, tuple(arguments), _pack(self.kind, method, arguments)), is_valid
 

@@ -419,7 +419,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     Reading an item does not extend its life.
 
     An item's time to live keeps running while the cluster is down, because it is measured by the system clocks of a
-    majority of the nodes. Items expire early if these clocks are set forward.
+    majority of the nodes. Items expire early if these clocks are set forward. Below feature level 6, the time to live
+    pauses while a cluster of several voters has no leader, as it does for the keys of a dict.
     """
 
     kind = "cache"

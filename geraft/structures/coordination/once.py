@@ -276,6 +276,9 @@ class Once(StructureHandle[OnceCommands]):
     runs only in the first of these hours, while a schedule such as `*/20 * * * *` runs in both. When daylight saving
     time begins, a job in the skipped hour runs at the end of that hour. If the clocks of a majority of the nodes were
     wrong and are corrected, the job follows the corrected time. It does not run twice for the same scheduled time.
+
+    Below feature level 4, a job that has run by a fast clock pauses after the correction, until the time of its last
+    run has really come. To resume the job earlier, delete it with store.delete(). It may then repeat the early runs.
     """
 
     kind = "once"
