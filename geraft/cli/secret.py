@@ -29,8 +29,8 @@ def secret(data_dir: str | None) -> None:
     The secret encrypts all connections. Every process that has it is a member or an admin of the cluster.
 
     With the directory of a node, or as the command of a site that has one, the secret names the cluster of that node.
-    Empty nodes with such a secret join that cluster or wait, and never found another one. The command does not change the
-    directory. If the directory holds no member of a cluster, the secret names none.
+    Empty nodes with such a secret join that cluster or wait, and never found another one. The command does not change
+    the directory. If the directory holds no member of a cluster, the secret names none.
 
     Releases before 0.4.0 did not record the identity of the cluster. For their directories, the secret ends in
     _of_existing. An empty node with that secret never founds a cluster either. It joins the cluster of the machines in

@@ -421,6 +421,11 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     An item's time to live keeps running while the cluster is down, because it is measured by the system clocks of a
     majority of the nodes. Items expire early if these clocks are set forward. Below feature level 6, the time to live
     pauses while a cluster of several voters has no leader, as it does for the keys of a dict.
+
+    Setting the clocks back extends the life of items only if it happens during an outage. Just after an outage, an item
+    may be readable for one second beyond its expiry, and len() counts it until the next log entry. On a node that has
+    just restarted, a read with consistency="stale" can return an expired item until the node has applied an entry of
+    the new leader.
     """
 
     kind = "cache"
