@@ -259,8 +259,8 @@ class RaftNode(NodeMethods):
 
             node.tune(heartbeat_interval_seconds=0.2, election_timeout_seconds=2.0)
 
-        changes: fields of Config that need no restart (docs/configuration.md). All or none are changed. The changes are
-        lost when the node restarts. Settings that must be equal on all nodes have to be set on each, as
+        changes: fields of Config that need no restart (docs/reference/settings.md). All or none are changed. The
+        changes are lost when the node restarts. Settings that must be equal on all nodes have to be set on each, as
         `geraft config set` does. The guarantees of "lease" reads and of lease_seconds() hold even while the nodes have
         different values.
 
