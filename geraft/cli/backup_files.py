@@ -159,7 +159,10 @@ def _head(file: Path) -> pb.BackupHead:
             raise Failed(f"{file} is a pipe, but a backup is read more than once: write it to a file first")
         start = opened.read(len(MAGIC) + HEAD.size)
         if len(start) < len(MAGIC) + HEAD.size or not start.startswith(MAGIC):
-            raise Failed(f"{file} is not a backup of geraft")
+            raise Failed(
+                f"{file} is not a backup of geraft: name a file of `geraft backup`."
+                " For an SQLite file, use `geraft db import`"
+            )
         length, checksum = HEAD.unpack(start[len(MAGIC) :])
         encoded = opened.read(min(length, 1 << 30))
     if len(encoded) < length or crc32(encoded) != checksum:

@@ -39,7 +39,7 @@ from geraft.cli.log_stores import open_log_store
 from geraft.cli.progress import progress_bars
 from geraft.cli.site_defaults import check_members
 from geraft.cli.stored_class import advise_app, class_name_in
-from geraft.cli.times import TimestampParam
+from geraft.cli.times import FORMS_HELP, TimestampParam
 
 if TYPE_CHECKING:
     from geraft.objects.app import ObjectApp
@@ -170,7 +170,7 @@ def import_(
     click.echo(one_line(f"database {name}: imported {size_bytes} bytes from {click.format_filename(file)}"))
 
 
-@db.command()
+@db.command(epilog=FORMS_HELP)
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
 @_name_option
 @_node_options
@@ -203,6 +203,9 @@ def export(
 
     With --at, the database is rebuilt in the temporary directory from a continuous backup. Without a backup, it is
     rebuilt from the snapshots and the log of the node, which reach back only as far as the last writes of about 16 MB.
+    Backups, a large VACUUM and many updates shorten that history. A copy of a data directory must include databases/.
+    The temporary directory needs space for all databases, one full backup and the writes after it. Times are those of
+    the cluster's clock.
 
     \b
     Example

@@ -36,7 +36,7 @@ from geraft.cli.restore_directory import check_unused, find_log, find_state, res
 from geraft.cli.serve import make_app_and_storage
 from geraft.cli.site_defaults import check_members
 from geraft.cli.stored_class import advise_app, class_name_in
-from geraft.cli.times import TimestampParam, local_time
+from geraft.cli.times import FORMS_HELP, TimestampParam, local_time
 from geraft.client.gateway import Gateway
 from geraft.common.urls import without_secrets
 from geraft.config import Config
@@ -60,7 +60,7 @@ ANSWER_SECONDS = 3.0
 """Time after which --if-empty takes a listed member for down."""
 
 
-@click.command()
+@click.command(epilog=FORMS_HELP)
 @click.argument("source", metavar="FILE|URL")
 @click.option(
     "--id", "node_id", type=NodeIdParam(), required=True, metavar="NAME", help="The node's name in the new cluster."
@@ -143,9 +143,21 @@ def restore(
 
     --at is compared with the log's time, which `geraft log dump --json` shows as `at`. Backups with a time in the
     future count as the oldest. With --key-file, unencrypted files are rejected, as anybody could have written them.
+    To restore a backup from before you turned encryption on, leave that option out, and unset GERAFT_BACKUP_KEY_FILE.
+
+    If a backup holds two histories, the error names the states that can be restored. Use the same one for all nodes.
+    Errors leave out the password and the query string of a URL, so add them again.
 
     For --log, choose the node whose last entry has the highest term, and among those the highest index. A log that
     contradicts a continuous backup is refused. If the log begins after the backup, the snapshots of that node are used.
+    `geraft recover --data-dir DIR` prints the last entry of a node, and changes nothing. Use a copy of the same log for
+    every node. Its last entries are applied even if they were never committed. With the URL of a continuous backup as
+    the source, --log never loses a saved write. A copy of a single backup file lacks the writes that were saved later.
+
+    The restore keeps structures in memory, and databases in the temporary directory. If that directory is in memory
+    (tmpfs), set TMPDIR to a directory on a disk. For a node with --snapshots, copy the files of DIR/snapshots to a new,
+    empty place before you start it, and name that place. Restore only with correct clocks, because clients switch only
+    to a newer cluster. A process that has opened an old data directory never switches, so stop it.
 
     \b
     Example: the first of three nodes

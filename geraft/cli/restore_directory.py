@@ -38,7 +38,10 @@ def find_state(data_dir: Path) -> Path | None:
 def check_unused(data_dir: Path) -> None:
     """Raise Failed if the directory holds a node, or the rest of one."""
     if log := find_log(data_dir):
-        raise Failed(f"{log} exists: restore does not overwrite the state of a node")
+        raise Failed(
+            f"{log} exists: restore does not overwrite the state of a node. Stop the node, and move its directory away."
+            " If you are repeating an interrupted restore, the first one was complete"
+        )
     if state := find_state(data_dir):
         raise Failed(
             f"{state} exists: restore does not overwrite the state of a node. Its log is missing: put the log back,"

@@ -99,7 +99,9 @@ def unseal(stored: Iterator[bytes], keys: Keys, name: str) -> Iterator[bytes]:
     salt = head[HEAD_BYTES - SALT_BYTES : HEAD_BYTES]
     key = next((key for key in _checked(keys) if _name_of(key) == key_name), None)
     if key is None:
-        raise KeyMissing(f"{name} was encrypted with a key that is not among those given")
+        raise KeyMissing(
+            f"{name} was encrypted with a key that is not among those given: add the key of that time to the key file"
+        )
     cipher = _cipher(key, salt, name)
 
     def rest() -> Iterator[bytes]:

@@ -127,7 +127,9 @@ class LogCheck:
             return
         if self._spec.group or not self._finds_leader(self._listed_others()):
             raise StorageForeign(
-                f"a restore into {directory} has not finished: wait for it, or run geraft restore again", path=directory
+                f"a restore into {directory} has not finished: wait for it, or run geraft restore again."
+                " To give the restore up, move the directory away",
+                path=directory,
             )
 
     def _check_new_log(self, finding: str, snapshots: set[int], files: AppFiles) -> None:
