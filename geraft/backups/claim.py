@@ -4,6 +4,11 @@ This keeps different clusters, or a cluster and its restored copy, from mixing t
 A *history* is one generation of one cluster: each restore or recovery begins a new one (location.py). A URL belongs to
 the last history that has segments there. A restore reads only that owner's files, or for an earlier moment those of the
 owner at that time. Full backups of other histories count for nothing, whatever their names say.
+
+A restored cluster takes the URL over if the original one has saved nothing for QUIET, and nothing since the restored
+one began. Until then it saves nothing, so the moments before the takeover can't be restored. A running cluster that
+pauses after an error looks like a stopped one, so a restored copy can take its URL. If the clock of the original
+cluster was ahead, its files seem to be newer than the restored cluster, which then needs another URL.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Age alone is no proof of that. The URL may hold the last backups of another cluster, or writes that this cluster has
 lost in a reset. So a full backup is deleted only if its header shows an earlier state of the new backup's cluster.
+
+That includes the states from before a restore or a recovery. It excludes the backups of a restored copy, and those
+whose header can't be read, for example because their key is missing. A reset goes unnoticed if the log has outgrown the
+old backup by the time of the next one.
 """
 
 from __future__ import annotations

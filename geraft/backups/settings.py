@@ -23,10 +23,18 @@ BACKUP_SECONDS_MAX = 60.0
 class ContinuousBackup:
     """The settings of a continuous backup, for geraft.open. Raises ConfigError.
 
+    The leader saves a full backup once a day. To keep restores quick, it saves a further one after 256 MiB of segments
+    or after 10,000 segments, and later if the last full backup was large. It also saves one if it finds that its newest
+    files were deleted. After an error, it retries with growing pauses of up to five minutes.
+
+    A stopping leader spends up to half of stop_timeout_seconds on saving its last writes. With the role "spawn", a
+    stopping follower waits up to five seconds for that.
+
     url: any URL of fsspec, such as s3://bucket/site, or the absolute path of a directory.
     key_file: a file with encryption keys of 64 hexadecimal digits each; "" for no encryption. The first key encrypts
     new data.
-    keep_days: how many days into the past a restore can go.
+    keep_days: how many days into the past a restore can go. At least so many full backups stay, in case a clock
+    jumps ahead. Backups of another cluster, or with writes that this cluster lacks, are never deleted.
     segment_seconds: the time between two uploads of new writes, at most 30.
     """
 

@@ -106,7 +106,14 @@ def backup(
     the time of the last write in them.
 
     With --node the leader is spared the work, but the state may be slightly older. Without --key-file, the command
-    refuses a URL whose newest backup is encrypted.
+    refuses a URL whose newest backup is encrypted. It skips that test if the credentials may only upload, and only
+    warns if that backup is listed but can't be read, as in S3 Glacier.
+
+    --keep deletes only backups that hold earlier states of this cluster. To check that, it needs the permission to read
+    them as well as to delete them.
+
+    The command streams the snapshot, and needs no temporary file. The node keeps the snapshot until the backup ends. It
+    aborts the backup if the command answers no ping for 90 seconds, or reads no data for a day.
 
     \b
     Example

@@ -85,10 +85,13 @@ def verify_backup(
     with any gaps. It changes nothing in the backup, and stops before it would use the reserve of the disk.
 
     A gap is a fault if saved files are missing or damaged, but not if the writes were never saved. No cluster needs to
-    run. If its leader answers, a continuous backup that is more than a minute behind is a fault too.
+    run. If its leader answers, a continuous backup that is more than a minute behind is a fault too. Only this
+    comparison shows that the very last segments are missing. A file that has expired, or expires during the command, is
+    no fault.
 
     The command loads the backup into the app, which overwrites any storage that the app shares with a node. So --app
-    needs --app-is-isolated, unless it names the class of a replicated object or of one of geraft's own apps.
+    needs --app-is-isolated, unless it names the class of a replicated object or of one of geraft's own apps. The
+    command deletes the app's temporary files afterwards.
 
     \b
     Example
