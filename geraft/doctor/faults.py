@@ -98,11 +98,14 @@ def faults_in(
             faults.append(Fault(id, "it gets no entries from the leader", refusals[id], advice))
     for node in members:
         if (free_bytes := node.get("disk_free_bytes", 0)) < node.get("disk_reserve_bytes", 0):
-            advice = "delete data, or add space (docs/storage.md)"
+            advice = "delete data, or add space (docs/operations/disks.md)"
             faults.append(Fault(node["id"], "its disk is nearly full", f"{free_bytes / 1e6:.0f} MB are free", advice))
         if missing_bytes := node.get("disk_missing_bytes"):
             detail = f"{math.ceil(missing_bytes / 1e6)} MB are missing"
-            advice = "add the missing disk space, or delete data, which in a database needs VACUUM (docs/storage.md)"
+            advice = (
+                "add the missing disk space, or delete data, which in a database needs VACUUM"
+                " (docs/operations/disks.md)"
+            )
             faults.append(Fault(node["id"], "its disk lacks the room to catch up after an absence", detail, advice))
     for leader in leaders[:1]:
         explained = {fault.about for fault in faults}
@@ -160,7 +163,7 @@ def _different_keys(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
             sites.setdefault(site, {}).setdefault(node["id"], set()).add(key)
     advice = (
         "give all machines the same SECRET_KEY, and restart the site. If these are different sites, name each in its"
-        " setting SITE (docs/configuration.md)"
+        " setting SITE (docs/reference/settings.md)"
     )
     for site, keys in sites.items():
         pairs = [f"{one} and {other}" for one, other in combinations(keys, 2) if keys[one].isdisjoint(keys[other])]

@@ -3,6 +3,11 @@
 A full snapshot is due only when the log has grown by its size. So a start from it reads the snapshot, all pages, and a
 log of up to that size. A checkpoint holds the structures and the roots of the synced page stores, and is made often.
 It replaces neither a snapshot nor any part of the log: a node that can't use it starts from its snapshot.
+
+A node makes a checkpoint when it stops, and whenever its log has grown by compaction_log_bytes or by the size of its
+structures, whichever is larger. It keeps none on a nearly full disk, or with snapshots in another place. With a
+subclass of Structures, it makes one only if no write has followed its last snapshot. After a start from a checkpoint,
+the node verifies its snapshot.
 """
 
 from __future__ import annotations

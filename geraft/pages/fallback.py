@@ -1,6 +1,10 @@
 """Finds the newest snapshot from which a node's own files and log lead to its whole state. Changes no file.
 
 A starting node and `geraft recover` share this search, so the command accepts the directories that the node can read.
+
+The two snapshots share all pages that did not change between them, so only another node or a backup can replace a
+damaged shared page. A class with commands of its own may have been edited since the older snapshot. So its node falls
+back only if it is the only voter, or after a recovery.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The leader refuses a write before it is appended, so no entry depends on free space. It does so only if the connected
 voters that have room for the write are no majority: a single full disk counts as a lost machine.
+
+Every change must also leave room for the next snapshots. An update or a delete in a database must leave the working
+room of cleaning too, which is about a seventh of the data (pages/room.py). So a node can always free space again. A
+large transaction is refused at its start unless twice its size is free. Snapshots and the temporary files of
+transactions leave a third of the default reserve free.
 """
 
 from __future__ import annotations
@@ -175,5 +180,5 @@ def _refusal(need: SpaceNeed, where: str) -> DiskFull:
     large = f" for a transaction of {need.size_bytes / 1e6:.0f} MB" if need.size_bytes else ""
     advice = "Delete data, or add space"
     if need.reserve_share == REMOVES.reserve_share:
-        advice = 'Delete less at a time, or add space. "Disk full" in docs/storage.md has further ways'
+        advice = 'Delete less at a time, or add space. "Make room" in docs/operations/disks.md has further ways'
     return DiskFull(f"database or disk is full{large}: {where}. {advice}")

@@ -100,6 +100,7 @@ class _SqlExtension(NodeExtension):
         return room_to_install(copy_bytes(self._app.path, estimated_bytes), self._app.path)
 
     def space_need(self, command: bytes) -> SpaceNeed:
+        """A call beyond the limits of peek_keywords counts as adding data, even if it only deletes rows."""
         try:
             keywords = peek_keywords(command)
         except ValueError:

@@ -230,7 +230,18 @@ class NodeStatus:
     """Why the disk needs more space soon; empty if it has enough."""
     disk_missing_bytes: int = 0
     """Disk space to add, so that the node can fetch and install a snapshot after an absence. It is 0 if the node has
-    enough, if the cluster accepts no writes without this node, or if its release is older than 0.7.0."""
+    enough, if the cluster accepts no writes without this node, or if its release is older than 0.7.0.
+
+    Beside the base reserve, a node needs the size of its databases, or twice that size with full snapshots. For
+    geraft.sql it needs three times the size of the database. In these last two cases, the older of its two snapshots
+    counts as free. Any other state needs the size of its next snapshot. A replicated object also needs its growth over
+    the older snapshot, because the node makes a snapshot as it stops.
+
+    The size of the next snapshot is an estimate, which `geraft snapshot` renews. It is too high if commands replace
+    data, and too low if small commands create much data. It assumes that the next snapshot is compressed as well as the
+    present ones. For a RaftApp, only the files in snapshots_directory count, and not those that install_snapshot
+    writes.
+    """
     backup_age_seconds: float = 0.0
     """Age of the newest entry that the continuous backup has saved; 0 if there is none."""
     backup_error: str = ""
