@@ -154,7 +154,10 @@ def pickled(values: Iterable[object]) -> bytes:
         for value in values:
             pickler.dump(value)
     except (pickle.PicklingError, AttributeError, TypeError, ValueError) as error:
-        raise ConfigError(f'with the role "spawn", a new process must be able to import the class: {error}') from None
+        raise ConfigError(
+            f'with the role "spawn", a new process must be able to import the class: {error}.'
+            " Define the class in a module of its own, not in the script that you run"
+        ) from None
     return output.getvalue()
 
 

@@ -107,7 +107,8 @@ def _bound(address: str, backlog: int) -> list[native_socket]:
                 if error.errno == errno.EADDRNOTAVAIL:
                     raise ConfigError(
                         f"can't listen on {address}: this machine has no such address. If the other members"
-                        f" reach it at that address, as with a container, listen on {join_address('0.0.0.0', port)}"
+                        f" reach it at that address, as with a container, listen on {join_address('0.0.0.0', port)},"
+                        f" and advertise {address}"
                     ) from None
                 raise ConfigError(f"can't listen on {address}: {error}") from None
         if not bound:
