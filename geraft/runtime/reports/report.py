@@ -516,8 +516,8 @@ def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
         return (
             f"no leader: this node is a cluster of its own, but {raft.store_membership.rival_id} leads another one"
             f" that has a member {raft.id} at this address. Each cluster may have writes that the other lacks, so"
-            ' keep this directory, and see "A new machine was first started alone"'
-            " in docs/operations/troubleshooting.md"
+            " keep this directory, and"
+            ' see "A new machine was first started alone" in docs/operations/troubleshooting.md'
         )
     if raft.term >= INDEX_MAX:
         return (

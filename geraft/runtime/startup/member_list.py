@@ -80,8 +80,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         if spec.identity_in_secret and storage.durable:
             raise BootstrapRefused(
                 "the store is empty, but the secret was made for an existing cluster: start with the directory that has"
-                ' its data. For a new node, see "The secret belongs to an existing cluster"'
-                " in docs/operations/troubleshooting.md"
+                " its data. For a new node,"
+                ' see "The secret belongs to an existing cluster" in docs/operations/troubleshooting.md'
             )
         if identity is not None:
             log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
@@ -97,8 +97,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
     if identity.node_id != id:
         raise StorageForeign(
             f"the store belongs to node {identity.node_id!r}, not to {id!r}: correct the id or the directory. If the"
-            ' directory is a copy, first see "The data directory belongs to another node"'
-            " in docs/operations/troubleshooting.md"
+            " directory is a copy, first"
+            ' see "The data directory belongs to another node" in docs/operations/troubleshooting.md'
         )
     return state
 
