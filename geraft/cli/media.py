@@ -20,7 +20,7 @@ from geraft.admin.command import Failed, SiteCall, TextParam, one_line
 from geraft.cli.db import _opened, _require_apsw
 from geraft.cli.history import moment_in_backup, moment_in_node
 from geraft.cli.progress import progress_bar
-from geraft.cli.times import TimestampParam
+from geraft.cli.times import FORMS_HELP, TimestampParam
 from geraft.common.environment import typed_size
 from geraft.errors import GeraftError
 from geraft.sites import Site
@@ -78,7 +78,7 @@ def _import(call: SiteCall, directory: Path, database: str, bytes_max: str) -> N
         raise click.ClickException(one_line(error)) from error
 
 
-@click.command()
+@click.command(epilog=FORMS_HELP)
 @click.argument("directory", metavar="DIR", type=click.Path(file_okay=False))
 @click.argument("names", metavar="[NAME]...", nargs=-1)
 @click.option("--at", type=TimestampParam(), help="Export the files of this time, such as '10 minutes ago'.")

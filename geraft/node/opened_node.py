@@ -243,6 +243,9 @@ class OpenedNode(NodeMethods):
         the last process to stop waits until the node has uploaded its last writes to the continuous backup, transferred
         leadership and made its last snapshot.
 
+        If the cluster does not answer for twice as long as a call's timeout, the process gives the queued commands up,
+        and logs their number.
+
         Blocks like RaftNode.stop. Calling it again is harmless. Later calls of other methods raise NodeStopped.
         """
         if timeout_seconds is not None:
