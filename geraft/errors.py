@@ -37,7 +37,8 @@ class NoLeader(NothingHappened):
     """No leader was found before the timeout. The message gives the reason as seen from this node ("1 of 3 voters
     answers").
 
-    During a long outage, a call in a web request raises this exception early (docs/sites/web-servers.md).
+    During a long outage, a call in a web request raises this exception early
+    (docs/sites/web-servers.md#web-requests-without-a-leader).
     """
 
 

@@ -107,7 +107,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     as missing if it was signed with another secret or for another cache key.
 
     The class has all methods of Django's cache interface. Its further methods have the same arguments and results as in
-    django-redis.
+    django-redis, with these exceptions. `set` has no argument `xx`, no method accepts `client` or `token`, and
+    `itersize` has no effect. Pass `nx`, `blocking`, `blocking_timeout` and the `version` of iter_keys by keyword. There
+    are no methods for the sets and hashes of Redis: use the structures of store().
     """
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
@@ -273,6 +275,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         thread_local: whether only the thread that has acquired the lock owns it.
 
         While the cluster can't be reached, acquiring the lock raises the same errors as any call, such as NoLeader.
+
+        A lock is not an item of the cache, so `keys`, `ttl`, `delete` and `clear` ignore it.
         """
         name = f"{self._cache.name} {self.make_and_validate_key(key, version)}"
         kind = late.CacheLock
@@ -290,7 +294,11 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     # The time to live of a key. The methods that change it return whether the key exists.
 
     def ttl(self, key: str, version: int | None = None) -> int | None:
-        """Return the seconds until the key expires, rounded; None if it never does, 0 if it is missing."""
+        """Return the seconds until the key expires, rounded; None if it never does, 0 if it is missing.
+
+        For a key with a timeout, each call of ttl or pttl costs one write, because only a write updates the cluster's
+        clock.
+        """
         milliseconds = self.pttl(key, version)
         return None if milliseconds is None else (milliseconds + 500) // 1000
 
@@ -344,6 +352,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
         Cost: the node selects the keys that begin with the pattern's text before its first wildcard. It returns them in
         pages of 10,000 keys or 256 KiB, and scans the whole cache for each page.
+
+        A KEY_FUNCTION that does more than add a prefix or a suffix needs a REVERSE_KEY_FUNCTION. Patterns can't match
+        keys that the function has hashed. With BATCH_FILLS, `keys` and `delete_pattern` cost one write, which discards
+        the fills that running requests have not sent yet.
         """
         for made_key in self._matching(self._cache, search, version, None):
             yield self._key_of(made_key, version)

@@ -56,6 +56,10 @@ class GeraftStorage(Storage):  # type: ignore[misc]
     - copies_directory: A local directory, such as "/var/tmp", for the read-only copies that path() returns. Without it,
       path() raises NotImplementedError.
     - copies_bytes_max: The total size above which the least recently used copies are removed.
+
+    Unlike rows, the files of a test are not rolled back. GeraftTestMixin begins each test class without files. To keep
+    private files out of reach of every URL pattern of the default storage, put them into a second storage with another
+    `database`.
     """
 
     database: str = "uploads"
@@ -77,6 +81,9 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 
         The path of a missing file can be neither read nor created. Without the option copies_directory, the method
         raises NotImplementedError, by which packages detect a remote storage.
+
+        The copy of a deleted upload stays until its space is needed. To remove all copies, stop the site, run
+        `chmod -R u+w` on the folder `geraft-DATABASE-UID`, and delete it.
         """
         if (copies := self._copies()) is None:
             raise NotImplementedError(
@@ -160,6 +167,10 @@ class StoredFile(files.File):  # type: ignore[misc]
 
     The copy is discarded if an exception ends the `with` block, and with a RuntimeWarning if the file is never closed.
     In the mode "x", `close` raises the FileExistsError.
+
+    Outside a `with` block, `close` always stores the file, and raises if it is too large or has an invalid name. So a
+    wrapper such as io.TextIOWrapper can store a half-written file after an exception. zipfile does not close a file
+    that you pass to it.
     """
 
     def __init__(self, storage: GeraftStorage, name: str, mode: str) -> None:
@@ -269,6 +280,10 @@ def serve(request: http.HttpRequest, name: str, storage: str = "default") -> htt
     can't leave the folder with which it begins.
 
     storage: the key of a GeraftStorage in STORAGES.
+
+    A URL with the component "." also becomes a 404. The response has an ETag, and browsers revalidate the file at each
+    use unless you add a Cache-Control header. Each 512 KiB costs a round trip to the leader, except with the
+    consistency "lease".
     """
     # In a URL, "." could pass for the name of a folder. Browsers never send it, but the site's own names may have it.
     if ".." in os.fspath(name).split("/") or "." in request.path.split("/"):

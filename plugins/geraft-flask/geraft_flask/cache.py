@@ -130,8 +130,9 @@ class GeraftCache(BaseCache):
     - ignore_delete_many_errors: Accepted for compatibility with other caches of cachelib.
 
     Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code in this
-    process. Without a key nothing is pickled. The cache then accepts only the types that replicated objects support,
-    responses, and the exceptions of abort().
+    process. A value that can't be unpickled is logged and counts as missing. Without a key nothing is pickled. The
+    cache then accepts only the types that replicated objects support, Markup, responses, and the exceptions of abort().
+    It returns a lazy string as a str, and an instance of a subclass of a built-in type as that built-in type.
 
     By default, sessions that contain only plain types are written unsigned. Other sessions are signed, and also get an
     unsigned copy if they can be converted to plain types. Unsigned values are never unpickled. Numbers are stored
@@ -615,6 +616,13 @@ def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: 
     - CACHE_KEY_PREFIX: Each prefix selects a separate cache. Default: that of Flask-Caching.
     - CACHE_ARGS: A list whose first item is the name of the cache. It takes precedence over CACHE_KEY_PREFIX.
     - CACHE_OPTIONS: A dict of further arguments of GeraftCache, such as `{"batch_fills": True}`.
+
+    Without a secret key, a value that would come back as another type, such as a subclass of dict, is not cached, and a
+    warning is logged. Enum members keep their type.
+
+    When Flask-Caching writes the version of a memoized function back, the cache only renews its lifetime. So a miss in
+    one worker can't undo the delete_memoized of another. A renewed version does not count as a newer item, so a full
+    cache drops it in its turn, and the function's results are computed again.
     """
     prefix = config["CACHE_KEY_PREFIX"]
     name = args[0] if args else "cache" if prefix in (None, "", PREFIX) else f"cache {prefix}"

@@ -51,6 +51,9 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
     before its task is sent, and only one beat can record it. So a run is sent once, or not at all if the beat dies
     between the two steps.
 
+    If you stop the active beat, another one takes over at once. `store.election(geraft_name).leader` shows which beat
+    is active.
+
     Settings of the Celery app:
 
     - geraft_store: The Structures object that geraft.open returned, a function that returns it, or the
