@@ -150,6 +150,9 @@ class RaftApp(AppBase, ABC):
         the method returns. If old_snapshot_index is None, begin with the empty state.
 
         `requests` includes the commands that process_write refused. They must not change the state here either.
+
+        The commands come without their indexes. If the state depends on entry_index, raise NotImplementedError here,
+        and implement copy_snapshot().
         """
 
     @abstractmethod
