@@ -55,9 +55,13 @@ def connect(store: Any, name: str = "default", *, factory: type[Connection] = Co
     detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: the same as in
     sqlite3.connect.
 
-    A transaction keeps its turn to write during a long call into C code, unless that call blocks the process that runs
-    the node. After a change of the leader, new writers wait for half an election timeout, so that an open transaction
-    can contact the new leader. In a cluster of one node, they wait for 0.25 seconds after the node has started.
+    A transaction keeps its turn to write during a long call into C code, unless the node runs in the same process. The
+    process role "spawn" avoids that case. A process that has committed in a tight loop for 0.1 seconds keeps its turn
+    between transactions, until another writer asks. If that process is suspended or in a long call into C code, the
+    other writer waits for a second, or for up to 4 seconds if the process also runs the node.
+
+    After a change of the leader, new writers wait for half an election timeout, so that an open transaction can contact
+    the new leader. In a cluster of one node, they wait for 0.25 seconds after the node has started.
 
     A transaction may also change temporary or attached tables. If its commit fails, those changes are rolled back too.
     After a crash during the commit, each database is intact, but some may have the changes while others do not.

@@ -3,8 +3,7 @@ begins without a round trip to the leader.
 
 As a transaction of such a loop begins, the process asks for a spare lease, and does not wait for the answer. The spare
 has a place in the queue until another writer asks, so it is granted with the commit if no writer waits. The next
-transaction takes it. If none follows at once, the keeper releases it. If the process is suspended or in a long
-call into C code, another writer waits for a second, or for up to 4 seconds if that process also runs the node.
+transaction takes it. If none follows at once, the keeper releases it.
 
 The leader of a spare was confirmed before its transaction began. So a spare is used only for a shorter time than a new
 leader waits before its first grant, and a transaction that writes nothing on it confirms its version (link.py).
