@@ -73,7 +73,10 @@ class Log:
         return any(at >= in_force_from and id in known.voter_ids for at, known in self.configurations)
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at index; None if the log does not hold it. Not for other threads."""
+        """Return the term of the entry at index; None if the log does not hold it.
+
+        Other threads must not call this while the node loop runs.
+        """
         if index == self.last_entry.index:
             return self.last_entry.term
         if index == self.base.index:
@@ -146,7 +149,7 @@ class Log:
     def cached(self, first_index: int, last_index: int, bytes_max: int) -> tuple[EntryBatch, ...] | None:
         """Return cached entries from first_index on, up to last_index or about bytes_max, but at least one batch.
 
-        None if first_index is not in the cache. Not for other threads.
+        None if first_index is not in the cache. Other threads must not call this while the node loop runs.
         """
         firsts = self._firsts
         if not firsts or not firsts[0] <= first_index <= self.last_entry.index:

@@ -26,8 +26,9 @@ CallLater = Callable[[float, Callable[[], None]], None]
 class RaftView:
     """Read-only facts about the core. Outside of the node loop, a value may be outdated.
 
-    So no safety rule may depend on such a value. For example, the voters and the peers only decide whether the applier
-    postpones writing database pages, or makes a snapshot that refers to files.
+    There, use a value only as a hint, unless a docstring shows why you can rely on it (core/state.py). For example, the
+    voters and the peers only decide whether the applier postpones writing database pages, or makes a snapshot that
+    refers to files.
     """
 
     def __init__(self, raft: Raft) -> None:
