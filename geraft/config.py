@@ -202,8 +202,9 @@ class Config:
     """Interval at which the node makes a snapshot, in addition to those that the state machine asks for. 0 disables
     these snapshots.
 
-    The node calls fold_snapshot if the state machine folds (docs/toolkit/snapshots.md). Leave the setting at 0 if the
-    state machine makes its snapshots with copy_snapshot().
+    The node calls fold_snapshot if the state machine folds (docs/toolkit/snapshots.md). A state machine that is always
+    copied, such as a replicated object or a SimpleRaftApp without its own fold(), is copied at this interval. Leave the
+    setting at 0 if your own code makes the snapshots with copy_snapshot().
     """
     trailing_entries: int = _tunable(10_000, may_be_zero=True)
     """How many entries from before the newest snapshot stay in the log, so that slow followers can catch up.

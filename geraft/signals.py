@@ -235,7 +235,8 @@ committed = _signal(
     "committed",
     "Entries were committed. One signal is sent for each batch of entries. If several of these signals queue up for"
     " a slow receiver, they are merged into one. After a restart, the node sends this signal again for the entries"
-    " after its newest snapshot. first_index, last_index: int, the range of log indexes, with both ends included.",
+    " after its newest snapshot. A DiskRaftApp repeats only the entries that its stored state lacks. first_index,"
+    " last_index: int, the range of log indexes, with both ends included.",
 )
 applied = _signal(
     "applied",

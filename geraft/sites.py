@@ -338,7 +338,9 @@ class SiteSettings(NamedTuple):
     """Where to save the backup: a URL such as s3://bucket/shop, or the absolute path of a directory that all machines
     share."""
     backup_key_file: str = ""
-    """A file with the key that encrypts the backup. Without a key, the backup is not encrypted."""
+    """A file with the key that encrypts the continuous backup. Without a key, the backup is not encrypted. Unless the
+    site has a BACKUP_URL, `geraft backup` ignores a value in the site's code, so set the variable
+    GERAFT_BACKUP_KEY_FILE."""
     backup_keep_days: float = KEEP_DAYS
     """How many days back a restore can go."""
     backup_segment_seconds: float = SEGMENT_SECONDS
