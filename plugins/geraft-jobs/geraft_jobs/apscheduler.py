@@ -53,7 +53,15 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
     Processes identify a job by its id. A job without an id is identified by its function, trigger and arguments. If a
     job has no id and its trigger is a date, it runs only in the process that added it. max_instances counts the runs of
     all processes together. While the cluster has no leader, a run waits up to PATIENCE_SECONDS, and then counts as
-    missed.
+    missed. This wait does not depend on misfire_grace_time, and ends with EVENT_JOB_MISSED.
+
+    A job that can't be identified without an id, such as a lambda, does not run, and an error is logged when you add
+    it. A job with an interval trigger runs once per interval, although each process counts the interval from its own
+    start. Inside an OrTrigger, an interval needs a start_date. With an AsyncIOScheduler, coroutine functions run in the
+    scheduler's event loop.
+
+    If a process dies during a job, the run is not repeated. `store.once("apscheduler " + id).slots().unfinished` has
+    the times of such runs.
     """
 
     def __init__(

@@ -12,7 +12,7 @@ Writes that are sent with retry=False do not wait for the cluster. When a task s
 the first try.
 
 A worker that is asked to shut down stops waiting after END_SECONDS. It logs the writes that it could not store. After
-SIGTERM, it exits within about 30 s.
+SIGTERM, it exits within about 30 s. A cold shutdown may take more than a minute while the cluster is down.
 """
 
 from __future__ import annotations

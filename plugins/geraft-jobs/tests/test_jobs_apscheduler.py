@@ -210,11 +210,11 @@ def test_a_job_is_known_by_what_all_processes_know_of_it(
     assert "an id" in caplog.text  # reported when the job is added, not when it is due
 
 
-def test_the_example_of_the_readme_works(
+def test_the_example_of_the_manual_works(
     cluster: MemoryCluster[Structures], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    page = (Path(__file__).resolve().parent.parent / "README.md").read_text()
-    (code,) = re.findall(r"```python\n(import geraft\nfrom apscheduler.*?)```", page, re.DOTALL)
+    page = (Path(__file__).resolve().parents[3] / "docs/sites/tasks.md").read_text()
+    (code,) = re.findall(r"```python\n(# scheduler\.py\n.*?)```", page, re.DOTALL)
     monkeypatch.setattr(geraft, "open", lambda *_, **__: cluster.object())
     site: dict[str, Any] = {"__name__": "mysite"}
     exec(code.replace("minutes=5", "seconds=0.1, misfire_grace_time=60"), site)

@@ -1,4 +1,4 @@
-"""Two beats of the README, as processes: one is killed, and the other one goes on."""
+"""Two beats of docs/sites/celery.md, as processes: one is killed, and the other one goes on."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow
 
-README = Path(__file__).resolve().parent.parent / "README.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/sites/celery.md"
 COMMAND = "celery -A mysite beat -S geraft"
 FOLDERS = """
 app.conf.broker_transport_options = {"data_folder_in": "sent", "data_folder_out": "sent", "control_folder": "control"}
@@ -28,8 +28,8 @@ app.conf.broker_transport_options = {"data_folder_in": "sent", "data_folder_out"
 
 
 def test_another_beat_goes_on_when_the_active_one_is_killed(tmp_path: Path) -> None:
-    page = README.read_text()
-    (site,) = re.findall(r"```python\n(import geraft\nimport geraft_jobs.celery\n.*?)```", page, re.DOTALL)
+    page = PAGE.read_text()
+    (site,) = re.findall(r"```python\n(# mysite\.py\n.*?)```", page, re.DOTALL)
     assert f"```sh\n{COMMAND}\n" in page
     (address,) = free_addresses(1)
     site = site.replace("geraft:///srv/mysite/n1", "filesystem://")  # the test counts the files of sent messages

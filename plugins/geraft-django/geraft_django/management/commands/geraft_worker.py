@@ -12,10 +12,15 @@ class Command(BaseCommand):  # type: ignore[misc]
     help = "Run the tasks of django.tasks one after the other, until it is ended. Start as many as you like."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--backend", default="default", help="which of TASKS is meant")
-        parser.add_argument("--queue", action="append", help='a queue whose tasks are run; by default "default"')
-        parser.add_argument("--take-turns", action="store_true", help="serve the queues in turns, not in their order")
-        parser.add_argument("--until-empty", action="store_true", help="end when no task is ready")
+        parser.add_argument("--backend", default="default", help="The key of the backend in TASKS.")
+        parser.add_argument(
+            "--queue",
+            action="append",
+            help='Run the tasks of this queue, by default of the queue "default". Of several queues, each is served'
+            " only while the earlier ones are empty.",
+        )
+        parser.add_argument("--take-turns", action="store_true", help="Serve the queues in turns, not in their order.")
+        parser.add_argument("--until-empty", action="store_true", help="End when no task is ready.")
 
     def handle(
         self, *, backend: str, queue: str | list[str] | None, take_turns: bool, until_empty: bool, **_: Any
