@@ -329,5 +329,6 @@ def _check_none_has_moved(dropped: Iterable[Variable], missing: list[Variable]) 
             if old.name == new.name:
                 raise ConfigError(
                     f'the snapshot has a value for "{old.entry}", but replicated_variables has "{new.entry}", which'
-                    " would start without that value. Move the variable or the class back (docs/data/objects.md)"
+                    " would start without that value. Move the variable or the class back, and see"
+                    ' "Rename, move or remove a declared variable" in docs/data/changing-a-class.md'
                 )

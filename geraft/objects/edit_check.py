@@ -37,7 +37,8 @@ class EditCheck:
             log.warning(
                 "the edit of %s (%s) has no effect on node %s, which still runs the class of an earlier geraft.open."
                 " Restart its process, such as the notebook's kernel. From then on, end the cell with node.stop() for"
-                " each node. If another node already runs the edit, its data may differ: see docs/sites/processes.md",
+                " each node. If another node already runs the edit, its data may differ: see"
+                ' "Editing a class in a notebook" in docs/data/changing-a-class.md',
                 self._kind.__name__,
                 ", ".join(names),
                 node.id,

@@ -243,7 +243,7 @@ def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
     node. To reject a call, raise geraft.Refused("why") before you change anything.
 
     `version` and `name` identify the command in the log. To change what a call does, raise the version, and keep the
-    old method for existing log entries: see docs/data/objects.md.
+    old method for existing log entries: see docs/data/changing-a-class.md.
 
     While you deploy a new version of a command, callers use the old version until all members have the new one. A
     member that does not answer is assumed to have only the old version. If a log entry holds anything other than a call

@@ -196,7 +196,7 @@ class ReplayCheck:
         step = "once with the earlier code, and stop it cleanly" if can_snapshot else "with the earlier code"
         return ClassEdited(
             f"{difference}. The code was edited, or is not deterministic. After an edit, start the node {step}."
-            ' See "You have edited your replicated class" in docs/operations/troubleshooting.md'
+            ' See "An edit after a crash" in docs/data/changing-a-class.md'
             " before you risk losing data with"
             f" {VARIABLE}={accepted_index or self._recorded_index}-{self._store_mark}"
         )

@@ -68,7 +68,31 @@ class ReplicatedObject:
     The keyword `replicated_variables=["RATES", "Bank.last_id", "other_module:NAME"]` declares the global variables and
     class attributes that are part of the state. Snapshots and backups contain exactly these variables, and a failed
     call is undone in them. An empty list declares that all state is in the object. A subclass inherits the list, and
-    can add to it. geraft.open raises ConfigError if a variable is not defined, or if its value can't be stored.
+    can add to it. geraft.open raises ConfigError if a variable is not defined, or if its value can't be stored. It also
+    raises if `__init__` changes the variable, or if commands use an undeclared name for a part of its value.
+
+    Further rules for declared variables:
+
+    - A value must have a supported type, or be defined as a defaultdict. If a command stores an unsupported value,
+      snapshots and backups fail with an error that names the variable.
+    - A stored value replaces the initial value, but a dict also keeps the keys that are new in the code. A variable
+      that you add to the list starts with its initial value, unless the snapshot has a value for it.
+    - If other code assigns the variable, as a notebook's cell does when it runs again, the node answers no further call
+      and makes no snapshot. Restart the process.
+    - A variable belongs to one replicated class. Several nodes of that class can run in one process, as in a test. They
+      take turns, and each node has its own values.
+
+    Without the keyword, the node searches the code of your commands, and of the functions and classes that they name,
+    for variables. Once a command has changed such a variable, snapshots and backups contain it. Lazy set-up is not
+    stored. That is a global variable which begins as None, is set on demand by one function without parameters, and is
+    never changed by a command. To verify the value, the node runs that function up to twice more, on a copy of its
+    global variables. The variable still counts as state in these cases:
+
+    - The function gives another value when it runs again, or it uses a variable that commands change.
+    - A helper of that function uses the variable, or the value contains an object of a library.
+    - The function uses `random`, a clock, or a global object of a library other than `logging`, `os`, `pathlib` and
+      `re`.
+    - A command or a query reads the variable without calling the function.
 
     A call is refused if it is larger than Config.message_bytes_max, or if its arguments contain:
 
@@ -102,12 +126,41 @@ class ReplicatedObject:
     attributes in __init__, declare different variables, or give a declared dict different initial keys.
     state_check_entries=0 turns the checks off.
 
+    The state checks and the check of a replay have these limits:
+
+    - If the class defines state_hash(), the nodes compare only that hash. The hash that a subclass of Structures
+      inherits covers neither the attributes nor the variables of the subclass.
+    - In a declared dict, the checks ignore the order of the keys, and items with a false value such as 0 or [].
+    - A declared defaultdict is not checked if its factory is a function or a class of your own. Prefer a factory such
+      as int.
+    - A field of a dataclass counts only if it differs from its default. So a deploy that changes a default makes equal
+      values look different until all nodes have it, and it needs a clean stop of each node.
+
     Edits of the class: After a crash, a node replays the entries since its last snapshot. It raises ClassEdited if a
-    replayed command has a different result or error than when it first ran (docs/data/objects.md). The comparison
-    ignores the text of error messages. For a small object, the node also compares the attributes and the declared
-    variables after each batch of entries. It does so only while that check takes at most 0.5% of the node's time.
-    Attributes and variables that were added or removed are ignored, and so are all attributes of a class with its own
-    snapshot().
+    replayed command has a different result or error than when it first ran (docs/data/changing-a-class.md). The
+    comparison ignores the text of error messages. For a small object, the node also compares the attributes and the
+    declared variables after each batch of entries. It does so only while that check takes at most 0.5% of the node's
+    time. Attributes and variables that were added or removed are ignored, and so are all attributes of a class with its
+    own snapshot(). So are private attributes, and a declared dict whose initial keys you have edited.
+
+    A small object has up to 16 KiB. For a larger object, the node compares only the hashes that it has recorded at the
+    state checks. The replay has these special cases:
+
+    - If a command needs a global name or a type that is not defined yet, the node waits until your program defines it.
+    - If a call failed in its first run but succeeds now, it must not take effect. A cluster of one node undoes the call
+      and makes a snapshot. In a larger cluster, the node raises ClassEdited, and undoes the call once you set
+      GERAFT_ACCEPT_EDITS.
+    - If the replay takes more than five seconds, the node runs the remaining calls in the background, and stops if one
+      of them has another outcome.
+    - To undo a failed call, a running node repeats recent commands. If you have edited a global function in the
+      meantime, as in a notebook, and an outcome differs, the node stops. Further calls raise NodeStopped, with
+      ClassEdited as the cause.
+
+    geraft.open logs a warning if the same process has opened the same directory before with another version of the
+    class, and the node still runs that version. It compares the methods, default arguments and constants of the class
+    and its bases. It misses an edit of a function that creates the object, of an attribute with more than 1,000 values,
+    or of a list, dict or set that is passed to a decorator. It does not look into instances of your own classes, except
+    for dataclasses and enums.
 
     Extra snapshots: A node makes a snapshot when it stops, so that it need not replay old commands after you have
     edited the class. It also makes an idle snapshot when no command of the class has run for two seconds. If the state

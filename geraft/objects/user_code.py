@@ -84,7 +84,8 @@ class UserCode:
             "Each value in a snapshot also goes into backups, and replaces the program's own value at a start. Add a"
             f" keyword to the class {self._class_name}: replicated_variables=[{entries}] for state, or"
             " replicated_variables=[] for settings, caches and metrics, whose stored values are then dropped. Until"
-            " then, a stop makes no snapshot. See docs/operations/upgrades.md before you edit the class"
+            ' then, a stop makes no snapshot. See "Declare the variables of an existing class" in'
+            " docs/data/changing-a-class.md before you edit the class"
         )
 
     def _describe_left_out(self) -> str:

@@ -26,7 +26,8 @@ def warn_of_name_clashes(kind: type, structures: type) -> None:
         for attribute, name, noun in _find_clashes(base, _internal_methods(structures)):
             log.warning(
                 "%s.%s uses the name of the internal %s %r of Structures, so calls of either one may reach the other"
-                " and fail. Choose another name; if %s already has data, see docs/data/structures.md first",
+                " and fail. Choose another name; if %s already has data, first see"
+                ' "Rename a command that has an internal name" in docs/data/changing-a-class.md',
                 base.__name__,
                 attribute,
                 noun,
