@@ -111,6 +111,31 @@ class Connection(SqliteConnection):
     - interrupt() has no effect on a statement that is waiting for its turn to write.
     - A signal handler can't use a connection that is running a statement, but may read through another connection.
     - A write raises Locked at once if it would wait for a transaction that only the calling thread can end.
+    - A statement can have at most 32,766 parameters. Plain `?` placeholders in a list of two or more, such as `IN (?,
+      ?)` or `VALUES (?, ?)`, do not count towards this limit.
+    - Text that is not UTF-8 raises OperationalError even with a text_factory or a converter.
+    - With isolation_level="IMMEDIATE", a write to a table that does not exist may fail with "database is locked"
+      instead of "no such table".
+    - Only the connections that SQLAlchemy opens are instances of sqlite3.Connection.
+    - A user-defined function can't end the transaction. It can write to replicated tables only if the transaction
+      already holds the write lease. Temporary and attached tables need no write lease.
+    - An exception in a collation, or in the finalize() method of a window function, makes the statement fail, and none
+      of its changes are committed. The same holds if a collation returns no integer, or has to compare text that is not
+      UTF-8. If the statement was a write within a transaction, roll back the transaction, or roll back to a savepoint.
+      Until then, commit() and all other statements raise TransactionAborted.
+    - Under gevent, a running statement yields to other greenlets every few milliseconds. It can't yield during an
+      operation that SQLite runs as a single step, such as `count(*)`.
+    - A child process may use a connection that its parent has opened. It can't continue an open transaction or a
+      running statement of the parent.
+
+    A cursor reads up to 128 rows ahead, so user-defined functions in a query run earlier than with sqlite3. A query
+    with a short result is finished before you fetch its rows, and therefore does not block DROP TABLE. A write with
+    RETURNING is complete when execute() returns.
+
+    Outside a transaction, you may run further statements while a cursor still has rows to fetch. These statements can
+    see a newer version of the database than the cursor does. The cursor does not see what they write, except for a
+    statement inside a user-defined function. To keep the cursor's result unchanged, geraft may have to buffer its
+    remaining rows. The cursor raises an error if these rows need more than 32 MiB plus twice the size of the database.
     """
 
     _on_progress: Progress | None = None

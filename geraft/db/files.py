@@ -73,6 +73,11 @@ def import_file(
     and checked there. An index on an expression is rebuilt in the copy if geraft's version of SQLite computes different
     values for the expression.
 
+    rewrite_decimals changes only the last bit of a value, and runs no triggers. It corrects only numbers of up to 15
+    significant digits. A column of another type than decimal or numeric stays unchanged, even if a foreign key connects
+    it to a corrected column. As a side effect, the last bit also changes in about one of 250 computed values, such as
+    the results of `price * 1.1`.
+
     The import can fail with the same errors as any commit. It can also raise the following errors before it writes
     anything:
 

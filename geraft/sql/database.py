@@ -50,7 +50,8 @@ class Database(AppHandle):
 
     Reads see all writes that were acknowledged before they began, unless you choose a weaker consistency in
     with_options(). Each node stores the database in the file at `path`. Any tool may read that file, even while the
-    node writes to it. The methods connect() and sqlite_utils() open the file.
+    node writes to it. The methods connect() and sqlite_utils() open the file. If you delete the file while the node is
+    stopped, the node rebuilds it at its next start.
 
     Get a Database object from geraft.open or Database.over. Any thread, greenlet or forked process can use the object.
 
@@ -84,6 +85,11 @@ class Database(AppHandle):
     The amount of data that one call may add to the database is limited, because changed rows stay in memory until the
     call ends. A call that exceeds this limit fails with "database or disk is full". The limit does not apply to
     creating an index on plain columns.
+
+    SQLite can't be interrupted inside a single SQL function, and instr(), replace() or trim() may run for hours on
+    values of several megabytes. If such a write uses a value of more than 1 MiB, the cluster refuses the write after 50
+    seconds. The function keeps running, however, so restart the node that ran it. If the write uses only smaller
+    values, every node runs it, and is delayed by it.
 
     Costs: A write that uses printf() or format() needs an extra round trip between the nodes, during which no other
     write runs. So prefer the operator `||` for building strings. A write to a virtual table is executed twice, because
