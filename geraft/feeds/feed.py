@@ -44,6 +44,8 @@ class Feed(Iterator[FeedItem | Compacted]):
     position is saved only once a second, so a resumed feed may repeat the last items. Items arrive in order, and at
     least once. Call acknowledge() to save the position immediately.
 
+    A write appears only once in a feed, even if a client has retried it with exactly_once.
+
     Only one consumer can read a feed at a time. When a second consumer opens the same feed, it replaces the first. The
     previous consumer gets FeedTaken within a second, if it keeps iterating. The iteration ends within a second after
     the node was stopped, or `close` was called in any thread. A slow consumer delays neither the state machine nor the
