@@ -3,6 +3,9 @@ the node.
 
 A framework loads a site before it runs a command, and many sites query while they load. Before `restore`, such a
 query would create a new cluster in the empty directory. Before `recover`, it would wait for a majority that is lost.
+
+The commands of plugins, such as `worker`, always get the whole site. So do all commands of a Flask extension that has
+a prefix other than GERAFT.
 """
 
 from __future__ import annotations

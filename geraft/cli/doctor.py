@@ -75,6 +75,9 @@ def doctor(
     missing or second leader, an even number of voters, firewalls between members, failing apps, differing states, lag,
     failed snapshots, unequal settings, and timeouts that are too short for the network.
 
+    With --app it imports that module, and reports if gevent's monkey patching comes too late, or if the module starts
+    threads that would be lost when a web server forks.
+
     \b
     Example
       geraft doctor --data-dir /var/lib/geraft --members n1=a:7001,n2=b:7001,n3=c:7001

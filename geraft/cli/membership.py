@@ -83,6 +83,9 @@ def remove_server(node_id: str, seeds: tuple[str, ...], group: str, timeout_seco
 def promote(node_id: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
     """Make a learner a voter once it has caught up, and print all members.
 
+    A learner asks for its vote by itself in only two cases: it has not finished joining, or it ran with --learner or
+    learner=True and was restarted without that setting.
+
     \b
     Example
       geraft promote n4 --seeds 10.0.0.1:7001
@@ -98,6 +101,9 @@ def promote(node_id: str, seeds: tuple[str, ...], group: str, timeout_seconds: f
 @_timeout_option
 def demote(node_id: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
     """Make a voter a learner, and print all members.
+
+    The node stays a learner when it restarts, even with --join, until you run geraft promote. If you replace its data
+    directory by an empty one, it counts as a new member, and becomes a voter by default.
 
     \b
     Example

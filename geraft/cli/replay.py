@@ -82,6 +82,8 @@ def replay(
     process_write ends the replay at that entry. If the app keeps its state on disk, FACTORY must create it in an empty
     location.
 
+    The command needs space for three copies of the state in the temporary directory, which TMPDIR selects.
+
     \b
     Example: the value of a before entry 1000
       geraft replay n1 geraft.kv:KeyValueApp --to 999 --read-base64 $(python -c \\

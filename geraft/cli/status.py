@@ -63,6 +63,11 @@ def status(
 ) -> None:
     """Show the state of the nodes at the seeds and of all members that they list, reachable or not.
 
+    The column "state" describes problems in words. "term" rises with each election, and "leader" is the member that the
+    node regards as the leader. The other columns are indexes of the node's Raft log: "committed" is the last entry that
+    it knows to be stored on a majority, "applied" is the last entry in its copy of the data, and "last" is the end of
+    its log.
+
     The line below the table states whether the cluster survives the loss of a machine now.
 
     Exits with 1 if no node answers. With --check, each node makes a current read, as for a readiness probe. The check
@@ -70,7 +75,14 @@ def status(
     running member without its vote, a listed machine that is no member, different states, apps that declare different
     names, a nearly full disk, a disk without room to catch up after an absence, a site with different SECRET_KEYs, a
     continuous backup that fails or is more than a minute behind, and a machine that could not continue that backup. It
-    asks twice before it fails.
+    asks twice before it fails, except for different states.
+
+    Listed machines are those in the member list of a running member or of the site. With three or more voters, the
+    check accepts listed learners, and removed members in the original list. It also accepts a learner in a list of two.
+    It never accepts a learner that waits for its vote.
+
+    The check recognises a site by its setting SITE, or else by Django's ROOT_URLCONF or the name of the Flask
+    application. It does not see the SECRET_KEY of shells, of management commands, or of processes with the role attach.
 
     \b
     Example

@@ -93,7 +93,8 @@ def check(
             yield Finding(
                 id,
                 f"the name in {members[id]} can't be resolved: {found.error}",
-                "repair the name servers in /etc/resolv.conf, and restart no node until they work"
+                "repair the name servers in /etc/resolv.conf. Until they work, a node can start only with the addresses"
+                " that it has saved in its data directory"
                 if found.is_name_server_down
                 else "add it to the DNS, or to /etc/hosts of every member",
             )

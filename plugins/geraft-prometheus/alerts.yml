@@ -6,6 +6,8 @@ groups:
         # The first part finds the clusters that have had a leader within a day, at a target that Prometheus has still
         # scraped within an hour. The second part leaves a cluster out if one of its targets belongs to a cluster that
         # runs. That is the cluster itself, or its successor: a restore or a recovery changes the label cluster.
+        # So the rule misses the outage of a cluster that has shared a target with a running cluster within a day, and
+        # the alert ends an hour after the cluster's targets were removed from Prometheus.
         expr: |
           max by (cluster) (
             max_over_time(geraft_leader_known[1d]) == 1 and on (job, instance) max_over_time(up[1h])
@@ -73,6 +75,7 @@ groups:
       - alert: GeraftVoteMissing
         # The rule of geraft status --check: a node reports that it lacks its vote, or a listed machine is a learner
         # although three or more are listed and the leader has fewer than two other voters.
+        # The lists are those with which the nodes were started, so a new list counts only after a restart.
         expr: |
           max by (cluster, member) (
             label_replace(geraft_vote_missing == 1, "member", "$1", "node", "(.*)")

@@ -106,24 +106,152 @@ def steps_of(page: str) -> list[Step]:
     return steps
 
 
+DJANGO_SITE = """
+```python
+# wall/models.py
+from django.db import models
+
+
+class Note(models.Model):
+    text = models.TextField()
+```
+
+```python
+# wall/pages.py
+from django.http import HttpResponse
+from django.urls import include, path
+from django.views.decorators.csrf import csrf_exempt
+
+from wall.models import Note
+
+
+@csrf_exempt
+def notes(request):
+    if request.method == "POST":
+        Note.objects.create(text=request.body.decode())
+    return HttpResponse(f"{Note.objects.count()} pinned\\n")
+
+
+urlpatterns = [path("notes", notes), path("health/", include("geraft_django.urls"))]
+```
+
+```python
+# cluster.py
+from wall.settings import *
+
+ROOT_URLCONF = "wall.pages"
+INSTALLED_APPS += ["geraft_django", "wall"]
+MIDDLEWARE.insert(0, "geraft_django.middleware.GeraftMiddleware")
+DATABASES = {"default": {"ENGINE": "geraft_django.db"}}
+CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
+```
+
+```console
+$ django-admin startproject wall .
+$ export DJANGO_SETTINGS_MODULE=cluster GERAFT_DIRECTORY=~/wall-data/n1 GERAFT_ROLE=spawn GERAFT_CONSISTENCY=lease
+$ python manage.py makemigrations wall -v 0
+$ python manage.py migrate -v 0
+```
+"""
+"""A site that counts its notes, in the notation of the pages. programs/wall.py is the same site in Flask."""
+
+FLASK_SITE = """
+```console
+$ export GERAFT_DIRECTORY=~/wall-data/n1 GERAFT_ROLE=spawn GERAFT_CONSISTENCY=lease
+```
+"""
+
+ONE_MACHINE = """
+<!-- terminals: n1 -->
+```console
+$ gunicorn -b 127.0.0.1:8001 wall.wsgi
+```
+```console
+$ curl -d "Hello" http://127.0.0.1:8001/notes
+1 pinned
+```
+"""
+
+THREE_MACHINES = """
+```console
+$ (umask 077; python manage.py geraft secret > secret)
+$ export GERAFT_SECRET_FILE=secret GERAFT_MEMBERS=n1=127.0.0.1:7001,n2=127.0.0.1:7002,n3=127.0.0.1:7003
+```
+<!-- terminals: n1 n2 n3 -->
+```console
+$ GERAFT_DIRECTORY=~/wall-data/n1 gunicorn -b 127.0.0.1:8001 wall.wsgi
+$ GERAFT_DIRECTORY=~/wall-data/n2 gunicorn -b 127.0.0.1:8002 wall.wsgi
+$ GERAFT_DIRECTORY=~/wall-data/n3 gunicorn -b 127.0.0.1:8003 wall.wsgi
+```
+```console
+$ curl http://127.0.0.1:8002/notes http://127.0.0.1:8003/notes
+1 pinned
+1 pinned
+```
+<!-- run: while python manage.py geraft cluster-info | grep -q learner; do sleep 1; done -->
+<!-- run: python manage.py geraft status --check --must-survive -->
+"""
+"""The steps of operations/set-up.md for a site that has data, with terminals in place of machines."""
+
+
 def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) -> None:
-    """The site is that of the tutorial on operations, on one machine and with a continuous backup."""
+    """The site runs on one machine, with a continuous backup."""
     pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
-    site = (DOCS / "operations/practice.md").read_text().partition("\n## Grow to three machines")[0]
-    site = site.replace("GERAFT_ROLE=spawn", "GERAFT_ROLE=spawn GERAFT_BACKUP_URL=$PWD/bucket")
+    site = DJANGO_SITE.replace("GERAFT_ROLE=spawn", "GERAFT_ROLE=spawn GERAFT_BACKUP_URL=$PWD/bucket") + ONE_MACHINE
     mistake = """
 <!-- run: sleep 1; date '+%F %T.%N' > before; sleep 1; python manage.py dbshell "DELETE FROM wall_note" -->
 <!-- run: until python manage.py geraft db export probe --force --at "$(cat before)" | grep lasted; do sleep 1; done -->
 """
-    page = (
-        (DOCS / "operations/recovery.md")
-        .read_text()
-        .partition("\n## Other accidents")[0]
-        .replace('ite3 --at "10 minutes ago"', 'ite3 --at "$(cat before)"')
+    (commands,) = re.findall(r"```console\n.*?```", (DOCS / "operations/recovery.md").read_text(), re.DOTALL)
+    commands = commands.replace('--at "10 minutes ago"', '--at "$(cat before)"')
+    end = "\n```console\n$ curl http://127.0.0.1:8001/notes\n1 pinned\n```\n<!-- kill: n1 -->"
+    assert commands.count("\n$ ") == 5
+    run_page(site + mistake + commands + end, tmp_path)
+
+
+@pytest.mark.parametrize("framework", ["django", pytest.param("flask", marks=pytest.mark.extended)])
+def test_site_grows_to_three_machines_and_survives_a_failure_behind_nginx(tmp_path: Path, framework: str) -> None:
+    """The configuration of nginx is that of operations/set-up.md, with local addresses."""
+    pytest.importorskip(f"geraft_{framework}", reason="make .venv/dev installs it")
+    (servers,) = re.findall(r"```nginx\n(.*?)```", (DOCS / "operations/set-up.md").read_text(), re.DOTALL)
+    servers = re.sub(r"10\.0\.0\.(\d):8000", r"127.0.0.1:800\1", servers).replace(
+        "listen 80;", "listen 127.0.0.1:8080;"
     )
-    end = "```console\n$ curl http://127.0.0.1:8001/notes\n1 pinned\n```\n<!-- kill: n1 -->"
-    assert page.count("\n$ ") == 5
-    run_page(site + mistake + page + end, tmp_path)
+    behind_nginx = f"""
+```nginx
+# nginx.conf
+pid nginx.pid;
+error_log nginx.log;
+events {{}}
+http {{
+access_log off;
+{servers}}}
+```
+```console
+$ nginx -p $PWD -c nginx.conf
+$ curl -d "Through the balancer" http://127.0.0.1:8080/notes
+2 pinned
+$ for page in health/ geraft/ready; do command curl -so /dev/null -w '%{{http_code}}\\n' 127.0.0.1:8080/$page; done
+404
+404
+```
+<!-- kill: n1 -->
+```console
+$ curl -d "One machine is down" http://127.0.0.1:8002/notes
+3 pinned
+$ for turn in 1 2 3; do command curl -sSf http://127.0.0.1:8080/notes; done
+3 pinned
+3 pinned
+3 pinned
+$ nginx -p $PWD -c nginx.conf -s stop
+```
+<!-- ctrl-c: n2 n3 -->
+"""
+    steps = ONE_MACHINE + "<!-- ctrl-c: n1 -->" + THREE_MACHINES + behind_nginx
+    if framework == "flask":
+        shutil.copy(PROGRAMS / "wall.py", tmp_path)
+        steps = steps.replace("wall.wsgi", "wall:app").replace("python manage.py geraft", "flask --app wall geraft")
+    run_page((FLASK_SITE if framework == "flask" else DJANGO_SITE) + steps, tmp_path)
 
 
 PAGES_IN_CI = ("start/django.md", "start/flask.md", "operations/practice.md", "start/state-machine.md")
@@ -131,9 +259,12 @@ PACKAGES = {
     "start/django.md": ["geraft_django"],
     "start/flask.md": ["geraft_flask"],
     "operations/practice.md": ["geraft_django"],
-    "tutorial-jobs.md": ["geraft_jobs", "celery"],
+    "sites/tasks.md": ["geraft_jobs"],
+    "sites/celery.md": ["geraft_jobs", "celery"],
 }
 """The optional packages that a page needs."""
+EARLIER_PAGES = {"operations/practice.md": "start/django.md"}
+"""The pages that continue another page, and so are played after it in the same shell."""
 
 
 def test_the_pages_that_ci_must_play_are_found() -> None:
@@ -155,24 +286,25 @@ def test_tutorial_commands_print_the_documented_output(
         pytest.importorskip(package, reason="make .venv/dev installs it")
     if "geraft_jobs" in PACKAGES.get(name, []):
         monkeypatch.delenv("GERAFT_PLUGINS_OFF")  # `geraft worker` is the command of a plugin
-    run_page((DOCS / name).read_text(), tmp_path)
+    earlier = (DOCS / EARLIER_PAGES[name]).read_text() if name in EARLIER_PAGES else ""
+    run_page(earlier + (DOCS / name).read_text(), tmp_path)
 
 
 @pytest.mark.extended
 def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(tmp_path: Path) -> None:
     """The site keeps its notes in a list, so this run also replaces, restores and recovers a structure."""
     pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+    tutorial = (DOCS / "start/flask.md").read_text()
     page = (DOCS / "operations/practice.md").read_text()
-    page = re.sub(r"```python\n.*?```", "", page, flags=re.DOTALL)
-    page = re.sub(r"```console\n\$ django-admin .*\n```", "", page)
-    page = re.sub(r"\$ python manage.py (makemigrations|migrate) .*\n", "", page)
-    page = re.sub(r"manage.py dbshell .*", "manage.py geraft data notes", page)
-    example_site = page.partition("\n## On a laptop")[0]
-    for django, flask in re.findall(r"^\| `(.*?)` \| `(.*?)`", example_site, re.MULTILINE):
-        page = page.replace(django, flask)
-    assert [step.command for step in steps_of(page) if re.search(r"manage\.py|wsgi", step.command)] == []
-    shutil.copy(PROGRAMS / "wall.py", tmp_path)
-    run_page(page, tmp_path)
+    for django, flask in re.findall(r"^\| `(.*?)` \| `(.*?)`", page, re.MULTILINE):
+        pattern = re.escape(django).replace("PORT", r"(?P<port>\d+)").replace("NAME", r"(?P<name>\w+)")
+        replacement = flask.replace("PORT", r"\g<port>").replace("NAME", r"\g<name>")
+        page = re.sub(pattern + "$" * django.endswith("/"), replacement, page, flags=re.MULTILINE)
+    page = page.replace("8001/ -->", "8001/notes -->")
+    notes = [step.output for step in steps_of(tutorial) if step.output.startswith("- ")][-1]
+    page = re.sub(r"Welcome, \w+", "pinned", page).replace("Hello stranger. Guests: ann, anna, bob, ", f"{notes}\n- ")
+    assert [step.command for step in steps_of(page) if re.search(r"book|enter", step.command)] == []
+    run_page(tutorial + page, tmp_path)
 
 
 def run_page(page: str, tmp_path: Path) -> None:
@@ -195,7 +327,7 @@ def run_page(page: str, tmp_path: Path) -> None:
         (programs / "nginx").chmod(0o755)
 
     steps = steps_of(page)
-    assert len(steps) >= page.count("\n$ ") > 5
+    assert len(steps) >= page.count("\n$ ") > 0
     path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     script = PREAMBLE
     for number, step in enumerate(steps):

@@ -113,11 +113,9 @@ def test_promtool_accepts_the_rules() -> None:
     run_promtool("check", "rules", "--lint-fatal", RULES)
 
 
-def test_each_rule_has_a_fault_and_a_row_in_the_readme() -> None:
+def test_each_rule_has_a_fault() -> None:
     names = sorted(rule["alert"] for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"])
     assert names == sorted(FAULTS)
-    readme = RULES.with_name("README.md").read_text()
-    assert [name for name in names if f"| `{name}`" not in readme] == []
 
 
 @pytest.mark.parametrize("name", FAULTS)

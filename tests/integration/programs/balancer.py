@@ -23,8 +23,13 @@ OF_A_CONNECTION = ("connection", "content-length", "date", "server", "transfer-e
 
 class Balancer(BaseHTTPRequestHandler):
     servers = itertools.cycle(["127.0.0.1:8000"])
+    hidden: tuple[str, ...] = ()
+    """Patterns of the paths that get the status 404."""
 
     def do_GET(self) -> None:
+        if any(re.search(pattern, self.path) for pattern in self.hidden):
+            self.send_error(404)
+            return
         sent = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         for _ in range(3):
             server = http.client.HTTPConnection(next(self.servers), timeout=100)
@@ -59,6 +64,7 @@ def main() -> None:
     else:
         settings = Path("nginx.conf").read_text()
         Balancer.servers = itertools.cycle(re.findall(r"server ([\d.:]+) ", settings))
+        Balancer.hidden = tuple(re.findall(r"location ~ (\S+) {\s+return 404;", settings))
         host, port = re.findall(r"listen ([\d.]+):(\d+);", settings)[0]
         ThreadingHTTPServer((host, int(port)), Balancer).serve_forever()
 

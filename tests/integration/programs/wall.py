@@ -1,9 +1,10 @@
-"""The site of docs/operations/practice.md in Flask, with a list in place of the model."""
+"""DJANGO_SITE of test_tutorials.py in Flask, with a list in place of the model."""
 
 from flask import Flask, request
-from geraft_flask import Geraft, current_geraft
+from geraft_flask import Geraft, current_geraft, pages
 
 app = Flask(__name__)
+app.register_blueprint(pages)
 geraft = Geraft(app)
 
 
