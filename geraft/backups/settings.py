@@ -34,7 +34,8 @@ class ContinuousBackup:
     key_file: a file with encryption keys of 64 hexadecimal digits each; "" for no encryption. The first key encrypts
     new data.
     keep_days: how many days into the past a restore can go. At least so many full backups stay, in case a clock
-    jumps ahead. Backups of another cluster, or with writes that this cluster lacks, are never deleted.
+    jumps ahead. Backups of another cluster are never deleted. After a reset to older data directories, the backups with
+    the lost writes stay too, unless the log has outgrown them before the next full backup.
     segment_seconds: the time between two uploads of new writes, at most 30.
     """
 
