@@ -265,6 +265,7 @@ def test_download_is_resumed_behind_the_gzip_middleware(storage: Any) -> None:
 
 
 def test_export_reads_the_default_storage_of_a_running_site(storage: Any, tmp_path: Path) -> None:
+    store()  # the site opens its node at the first use, and the export never creates a node
     target, output = tmp_path / "out", io.StringIO()
     for arguments, message in [([], "no file was ever"), (["../a"], "relative path"), (["--at", ""], "not a time")]:
         with pytest.raises(CommandError, match=message):
