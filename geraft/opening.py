@@ -155,9 +155,11 @@ def open(
     leader. Raises the errors of RaftNode and RaftNode.start.
 
     With role="spawn", the node process inherits the interpreter, sys.path, environment, user and resource limits of the
-    process that starts it, and an error of its start is raised there. It logs to node.log in the data directory, and
-    renames that file to node.log.1 at 10 MiB. logrotate needs to send no signal, because the process opens the new file
-    within a second. Use `delaycompress` to keep the lines of that second, and let the site's user own the new file.
+    process that starts it. If the node fails to start, that process raises the error.
+
+    The node process logs to node.log in the data directory, and renames that file to node.log.1 at 10 MiB. You can also
+    use logrotate, which needs to send no signal, because the process opens the new file within a second. Use its option
+    `delaycompress` to keep the lines of that second, and let the site's user own the new file.
     """
     if not os.fspath(directory):
         raise ConfigError('directory is an empty string: pass a path, or "." for the current directory')

@@ -132,11 +132,13 @@ def answer_to(error: BaseException) -> Answer | None:
 
     Earlier writes are detected only within a request that a plugin or geraft.db.begin_request() has marked.
 
-    A write counts as a change even if it is still under way, if its outcome is unknown, or if it happens to change
-    nothing, like a `get` from an empty queue. A commit counts even if it only stores a session or a cached value. These
-    do not count: a transaction that was rolled back, a command that was refused or has raised, a semaphore, a `put` to
-    a full queue, and a dict's compare_and_set that returned False. After a change, the message of status 413 also
-    states that only a part was done.
+    Commands also count if they come from `many`, `later` or geraft.sql, or if you pass them directly to a
+    node or to a client. A write counts even if it is still under way, if its outcome is unknown, or if it happens
+    to change nothing, like a `get` from an empty queue. A commit counts even if it only stores a session or a cached
+    value. After a change, the message of status 413 also states that only a part was done.
+
+    These do not count as changes: a transaction that was rolled back, a command that was refused or has raised,
+    a semaphore, a `put` to a full queue, a dict's compare_and_set that returned False, and geraft's own records.
 
     Examples of bugs are an argument of the wrong type, or a command that raised KeyError. Leave them to the framework,
     which logs a traceback and answers with status 500.

@@ -53,7 +53,8 @@ def begin_request(description: str = "") -> None:
 
     - With the consistency "request", only the first read of each database checks that the local copy is current.
     - geraft.web.answer_to detects whether a failed request may have changed data, and is unsafe to retry.
-    - Calls fail quickly if this machine's node has already had no leader for longer than their timeout.
+    - Calls fail quickly if this machine's node has already had no leader for longer than their timeout. Databases
+      and uploads then raise geraft.db.Unavailable, and other calls raise NoLeader.
 
     A call still gets its whole timeout if it begins within 3 seconds after the node has lost its leader, or if the node
     is a learner. Reads with the consistency "stale" need no leader. A wait for a lock or a queue continues if its

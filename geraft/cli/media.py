@@ -93,7 +93,8 @@ def _export(
     The command replaces no file, and may be run again.
 
     All files are exported as of one moment, with their modification times and the permissions of your umask. A killed
-    export may leave a file .geraft-*.temporary behind. --at needs space in the temporary directory.
+    export may leave a file .geraft-*.temporary behind, but no incomplete file under its real name. --at needs space in
+    the temporary directory.
 
     \b
     Example

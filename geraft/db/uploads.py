@@ -90,7 +90,7 @@ class Uploads:
 
     def listdir(self, path: str) -> tuple[list[str], list[str]]:
         """Return two sorted lists of names: the subdirectories of `path`, and its files. The cost depends on their
-        number, and not on the files within the subdirectories.
+        number, and not on the files within the subdirectories. For a missing directory, both lists are empty.
         """
         prefix = f"{clean_name(path)}/".removeprefix("./")
         with self._transaction(["BEGIN"]) as connection:

@@ -110,8 +110,8 @@ class OpenedNode(NodeMethods):
     its next attempt after 30 s at the earliest. A node that was started with role="own" or by `geraft serve` is never
     handed over.
 
-    In case 4, a command is idle when it has made no write for one second. A command whose name begins with "run" or
-    ends with "worker" keeps the node.
+    In case 4, a shell or management command is idle when it has made no write for one second. A management command
+    whose name begins with "run" or ends with "worker" keeps the node.
 
     To choose the process that runs the node, geraft ranks the processes by these rules, in this order:
 

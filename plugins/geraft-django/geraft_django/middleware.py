@@ -59,7 +59,8 @@ class GeraftMiddleware:
     The middleware reports the statuses 503 and 504, a lost lock, and each request that was only partly done. It sends
     got_request_exception, and logs an error to django.request.geraft. Under Django's test client, the error of a view
     sends no signal, so try your error tracker on a running server. Within 10 minutes, a process reports 3 requests with
-    status 503 and 10 with each other status, for each class of errors. It logs further failures as warnings.
+    status 503 and 10 with each other status, for each class of errors. It logs further failures as warnings. It does
+    not report a refusal in a request that has changed nothing, and a failed readiness check is only a warning.
     """
 
     sync_capable = True

@@ -51,7 +51,8 @@ class Geraft(Generic[Object]):
     handlers take precedence. It reports the statuses 503 and 504, a lost lock, and each request that was only partly
     done: it sends got_request_exception, and logs an error to app.logger. Within 10 minutes, a process reports 3
     requests with status 503 and 10 with each other status, for each class of errors. It logs further failures as
-    warnings.
+    warnings. It does not report a refusal in a request that has changed nothing, and a failed readiness check is only a
+    warning.
     """
 
     @overload

@@ -42,8 +42,11 @@ def path(
 
     The path of a missing file can be neither read nor created. A name with the component ".." is invalid, as in `send`.
 
-    The copy of a deleted upload stays until its space is needed. To remove all copies, stop the site, run `chmod -R
-    u+w` on the folder geraft-uploads-UID, and delete it.
+    Each copy counts as at least 64 KiB. Copies that were requested in the last minute are never removed, so they can
+    exceed copies_bytes_max. If the disk is almost full, the function raises OSError instead of adding a copy.
+
+    The copy of a deleted upload stays until its space is needed. To remove all copies, stop the site on that machine,
+    run `chmod -R u+w` on the folder geraft-uploads-UID in copies_directory, and delete it. UID is the user's id.
 
     copies_directory: a local directory for the copies. Raises ConfigError if it lies in a static folder.
     copies_bytes_max: the total size above which the least recently used copies are removed.

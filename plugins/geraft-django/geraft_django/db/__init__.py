@@ -12,12 +12,12 @@ statement such as PRAGMA, or whose attribute `connection` your code has used. So
 init_command, and not into a receiver of connection_created.
 
 With the isolation level "read committed", a transaction of atomic() or set_autocommit(False) waits for the write lease
-at its first write. Entering a nested atomic() block is not a write. Raw SQL counts as a write unless it begins with
-SELECT, VALUES or EXPLAIN, or begins with WITH and has none of the words INTO, UPDATE and DELETE. At this level, leave
-the setting AUTOCOMMIT on when you run migrations.
+at its first write or select_for_update(). Entering a nested atomic() block is not a write. Raw SQL counts as a write,
+with two exceptions: a statement that begins with SELECT, VALUES or EXPLAIN, and a statement that begins with WITH and
+has none of the words INTO, UPDATE and DELETE. At this level, leave the setting AUTOCOMMIT on when you run migrations.
 
 The test database is a temporary file that behaves like a database in memory, and uses the SQLite library of production.
-TEST["NAME"] selects another file.
+`TEST["NAME"]` selects another file.
 
 base          DatabaseWrapper, which Django loads, and the scope of a request
 options       NAME and OPTIONS of an entry of DATABASES

@@ -17,7 +17,8 @@ class Command(BaseCommand):  # type: ignore[misc]
     help = (
         "Write the uploaded files into DIR. It replaces no file, and may be run again. All files are exported as of"
         " one moment, with their modification times and the permissions of your umask. A killed export may leave a"
-        " file .geraft-*.temporary behind. --at needs space in the temporary directory."
+        " file .geraft-*.temporary behind, but no incomplete file under its real name. --at needs space in the"
+        " temporary directory."
     )
     requires_system_checks = ()
 
