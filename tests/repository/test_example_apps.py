@@ -20,8 +20,6 @@ NO_DEPOSITS = ["five", None, 1.5, -1]
 
 COMMAND_PREFIXES = {
     "README.md:Counter": b"",
-    "docs/toolkit/experimental.md:Counter": b"",
-    "docs/services.md:Counter": b"",
     "docs/toolkit/state-machine.md:Counter": b"",
     "docs/toolkit/state-machine.md:Ledger": b"ann ",
     "docs/toolkit/state-machine.md:Stock": b"tea ",
@@ -42,16 +40,15 @@ CALLS: dict[str, list[tuple[Any, ...]]] = {
         ("hold", "b", "five"),
         ("hold", "b", float("nan")),
     ],
-    "docs/rare-cases.md:Shop": [("order", "tea"), ("order", "coffee"), ("order", None)],
+    "docs/data/objects.md:Shop": [("order", "tea"), ("order", "coffee"), ("order", None)],
     "docs/reference/objects.md:Bank": DEPOSITS,
     "docs/toolkit/snapshots.md:Accounts": [*DEPOSITS, ("deposit", "ann\nbob", 5), ("deposit", 1, 5)],
     "docs/data/structures.md:Shop": BOOKINGS,
     "docs/start/script.md:Bank": DEPOSITS,
     "docs/sites/web-servers.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
-    "docs/sites/web-servers.md:Notes": [("write", "a", b"text"), ("write", "a", None), ("write", [], b"text")],
     "examples/three_nodes/bank.py:Bank": DEPOSITS,
-    "plugins/geraft-django/README.md:Shop": BOOKINGS,
-    "plugins/geraft-flask/README.md:Shop": BOOKINGS,
+    "docs/sites/django.md:Shop": BOOKINGS,
+    "docs/sites/flask.md:Shop": BOOKINGS,
 }
 """The replicated objects, each with a valid call and then invalid ones."""
 

@@ -23,7 +23,7 @@ import pytest
 
 import geraft
 import geraft.sql
-from geraft import FileStorage, MemoryStorage, RaftHost, RaftNode, Refused, SimpleRaftApp, to_raft_app
+from geraft import FileStorage, MemoryStorage, RaftNode, Refused, SimpleRaftApp, to_raft_app
 from geraft.cli import main
 from geraft.cli.site_defaults import option_defaults
 from geraft.client import Client
@@ -55,13 +55,13 @@ PLAYED = {
     "README.md": "tests/repository/test_readme.py",
     "docs/toolkit/experimental.md": "tests/integration/test_groups.py",
     "docs/sites/move-in.md": "plugins/geraft-django/tests/test_django_moved_site.py",
-    "docs/move-a-flask-site.md": "plugins/geraft-flask/tests/test_flask_manual.py",
     "docs/data/structures.md": "tests/structures/test_structures_page.py",
+    "docs/sites/django.md": "plugins/geraft-django/tests/test_django_site.py",
+    "docs/sites/flask.md": "plugins/geraft-flask/tests/test_flask_extension.py",
     "docs/sites/uploads.md": "plugins/geraft-flask/tests/test_flask_uploads.py",
     "docs/sites/web-servers.md": "tests/integration/web_sites.py",
     "plugins/geraft-django/README.md": "plugins/geraft-django/tests/test_django_site.py",
     "plugins/geraft-flask/README.md": "plugins/geraft-flask/tests/test_flask_extension.py",
-    "plugins/geraft-jobs/README.md": "plugins/geraft-jobs/tests/test_jobs_apscheduler.py",
 }
 """Pages whose Python examples are all run by a test of their own."""
 LANGUAGES = {"python", "console", "sh", "text", "toml", "nginx", "yaml", "ini"}
@@ -90,11 +90,10 @@ BLOCKS = [
 
 def is_run_here(block: Block) -> bool:
     is_file = re.match(r"# [\w/]+\.py\n", block.text) and "```console" in PAGES[block.page]  # the tutorials run it
-    whole_program = "make_raft_service(" in block.text  # tests/integration/test_services.py runs it
     needs_stubs = "RaftStub(" in block.text  # tests/integration/test_toolkit_pages.py runs it
-    is_site = re.match(r"# (site_with_node|shop|shop_settings|shop_wsgi)\.py\n", block.text)
+    is_site = block.text.startswith("# site_with_node.py\n")
     needs_server = is_site and block.page == "docs/toolkit/state-machine.md"  # tests/integration/web_sites.py runs it
-    is_run_elsewhere = block.page in PLAYED or is_file or whole_program or needs_stubs or needs_server
+    is_run_elsewhere = block.page in PLAYED or is_file or needs_stubs or needs_server
     return block.language == "python" and not is_run_elsewhere
 
 
@@ -212,6 +211,7 @@ IN_TESTS = {
     "https://example.org/hook": "http://127.0.0.1:9/hook",
     ', tls="certs/n4"': "",
     ", ...]": "]",
+    "from snapshot_journal import connect\n": "",  # an earlier block defines it
     "threading.Thread(target=lead, daemon=True).start()": "with raises(InterruptedError): lead()",
 }
 """Text in a page, and its replacement in the test."""
@@ -246,8 +246,6 @@ def things(node: RaftNode, code: str) -> dict[str, Any]:
         "dataclass": dataclass,
         "Ballot": Ballot,
         "MyStorage": FileStorage,
-        "CounterStub": Mock(),
-        "AddRequest": Mock(),
         "scheduler": Mock(),
         "node": node,
         "seeds": node.address,
@@ -279,7 +277,7 @@ def test_the_examples_of_the_page_run(
     (tmp_path / "snapshots.key").write_text("ab" * 32)
     blocks = [block for block in BLOCKS if block.page == page and is_run_here(block)]
     app = KeyValueApp() if "call_key_value" in PAGES[page] else Pot()
-    own, other = free_addresses(2)
+    (own,) = free_addresses(1)
     if "certs/" in PAGES[page]:
         certificates: Certificates = request.getfixturevalue("certificates")
         (tmp_path / "certs").mkdir()
@@ -291,15 +289,12 @@ def test_the_examples_of_the_page_run(
         request.addfinalizer(lambda: jobs.use(None))
     names: dict[str, Any] = {}
     with (
-        RaftHost(other) as host,
         RaftNode(to_raft_app(app), MemoryStorage(), id="n1", bootstrap={"n1": own}) as node,
         Client(own) as client,
     ):
-        if 'group="orders"' in PAGES[page]:
-            host.node("orders", to_raft_app(Pot()), MemoryStorage(), id="n1", bootstrap={"n1": other}).start()
         node.wait_for_leader(30)
         for block in blocks:
-            code = made_runnable(block, other if "group=" in block.text else own)
+            code = made_runnable(block, own)
             names |= things(node, code) | {"client": client}
             try:
                 exec(compile(code, str(block), "exec"), names)
