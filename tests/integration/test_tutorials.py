@@ -189,9 +189,17 @@ $ curl http://127.0.0.1:8002/notes http://127.0.0.1:8003/notes
 1 pinned
 ```
 <!-- run: while python manage.py geraft cluster-info | grep -q learner; do sleep 1; done -->
-<!-- run: python manage.py geraft status --check --must-survive -->
+<!-- run: until python manage.py geraft status --check --must-survive; do sleep 1; done -->
 """
 """The steps of operations/set-up.md for a site that has data, with terminals in place of machines."""
+
+
+def accidents_of_the_grown_site() -> str:
+    """Return the steps of operations/practice.md for the site that counts its notes, of which it has three."""
+    page = (DOCS / "operations/practice.md").read_text().replace("book", "wall")
+    page = re.sub(r"curl (\S+)/enter/carol\n.*", r"curl -d carol \1/notes\n4 pinned", page)
+    page = re.sub(r"curl (\S+)/enter/mallory\n.*", r"curl -d mallory \1/notes\n5 pinned", page)
+    return re.sub(r"/\nHello stranger.*", "/notes\n4 pinned", page).replace("8001/ -->", "8001/notes -->")
 
 
 def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) -> None:
@@ -210,8 +218,11 @@ def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("framework", ["django", pytest.param("flask", marks=pytest.mark.extended)])
-def test_site_grows_to_three_machines_and_survives_a_failure_behind_nginx(tmp_path: Path, framework: str) -> None:
-    """The configuration of nginx is that of operations/set-up.md, with local addresses."""
+def test_site_grows_to_three_machines_behind_nginx_and_survives_accidents(tmp_path: Path, framework: str) -> None:
+    """The configuration of nginx is that of operations/set-up.md, with local addresses.
+
+    The accidents follow because, unlike in the tutorials, the secret names a cluster, and two members have joined it.
+    """
     pytest.importorskip(f"geraft_{framework}", reason="make .venv/dev installs it")
     (servers,) = re.findall(r"```nginx\n(.*?)```", (DOCS / "operations/set-up.md").read_text(), re.DOTALL)
     servers = re.sub(r"10\.0\.0\.(\d):8000", r"127.0.0.1:800\1", servers).replace(
@@ -239,7 +250,10 @@ $ for page in health/ geraft/ready; do command curl -so /dev/null -w '%{{http_co
 ```console
 $ curl -d "One machine is down" http://127.0.0.1:8002/notes
 3 pinned
-$ for turn in 1 2 3; do command curl -sSf http://127.0.0.1:8080/notes; done
+$ curl http://127.0.0.1:8003/notes
+3 pinned
+$ status() {{ command curl -so body -w '%{{http_code}}' http://127.0.0.1:8080/notes; }}
+$ for turn in 1 2 3; do while [ $(status) = 503 ]; do sleep 1; done; cat body; rm body; done
 3 pinned
 3 pinned
 3 pinned
@@ -247,7 +261,9 @@ $ nginx -p $PWD -c nginx.conf -s stop
 ```
 <!-- ctrl-c: n2 n3 -->
 """
-    steps = ONE_MACHINE + "<!-- ctrl-c: n1 -->" + THREE_MACHINES + behind_nginx
+    show = 'dbshell "SELECT text FROM wall_note"' if framework == "django" else "geraft data notes"
+    steps = f"{ONE_MACHINE}```console\n$ python manage.py {show}\nHello\n```\n<!-- ctrl-c: n1 -->"
+    steps += THREE_MACHINES + behind_nginx + accidents_of_the_grown_site()
     if framework == "flask":
         shutil.copy(PROGRAMS / "wall.py", tmp_path)
         steps = steps.replace("wall.wsgi", "wall:app").replace("python manage.py geraft", "flask --app wall geraft")
