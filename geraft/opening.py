@@ -151,8 +151,13 @@ def open(
     backup: the URL or the settings of a continuous backup (docs/operations/backups.md). Pass the same on all machines.
     timeout_seconds: the time limit for starting the node, or for finding the process that runs it.
 
-    The call blocks until it has started the node, or has found the process that runs the node. It does not wait for a
-    leader. Raises the errors of RaftNode and RaftNode.start.
+    Unless the role is "attach", the call blocks until it has started the node, or has found the process that runs the
+    node. It never waits for a leader. Raises the errors of RaftNode and RaftNode.start.
+
+    With role="attach", open() does not check that the node runs. It returns at once if it has an address to try: the
+    address at which the node has last run, or one from `members` or `join`. If no server answers there, the later calls
+    raise Unreachable. Only without any address does open() wait for the node, and it raises NodeStopped after
+    timeout_seconds.
 
     With role="spawn", the node process inherits the interpreter, sys.path, environment, user and resource limits of the
     process that starts it. If the node fails to start, that process raises the error.
