@@ -88,8 +88,9 @@ class CatchUpFailed(NothingHappened):
 
 
 class TransferFailed(NothingHappened):
-    """A transfer of leadership failed, because no other voter could take over. The leader did not change. Either the
-    transfer did not start, or it was aborted before the intended new leader was asked to start an election."""
+    """A transfer of leadership failed, for example because no other voter could take over. The leader did not change.
+    Either the transfer did not start, or it was aborted before the intended new leader was asked to start an election.
+    """
 
 
 class SnapshotFailed(NothingHappened):
@@ -157,7 +158,7 @@ class MembershipRefused(Rejected):
 
 
 class ReadFailed(Rejected):
-    """The app's process_read raised an exception. The message quotes it."""
+    """A query of a replicated object, or the app's process_read, raised an exception. The message quotes it."""
 
 
 class NodeForked(Rejected, NothingHappened):
@@ -307,8 +308,8 @@ class RecoveryRefused(StartRefused):
 
 
 class ClassEdited(StartRefused):
-    """After a crash, the node ran the logged commands of a replicated object again, and got different results than the
-    first time.
+    """The node ran the logged commands of a replicated object again, and got different results than the first time.
+    A node runs commands again after a crash, for example.
 
     The code of the commands was edited, or is not deterministic. The message names the first log entry whose result
     changed, and the method that this entry calls. It also says what you can do (docs/data/changing-a-class.md).

@@ -280,8 +280,8 @@ class SiteSettings(NamedTuple):
     id: str = ""
     """The name of the node in the cluster. It can't change after the first start. Default: detected.
 
-    A node usually finds its id by itself (docs/operations/membership.md). Set `ID` if a node does not find itself in
-    the member list.
+    A node usually finds its id by itself (docs/operations/membership.md#the-id-of-a-node). Set `ID` if a node does not
+    find itself in the member list.
     """
     members: dict[str, str] | None = None
     """The member list: a dict that maps ids to addresses, or a string such as `n1=host:port,n2=host:port`. Default:

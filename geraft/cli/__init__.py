@@ -105,7 +105,7 @@ GERAFT_SECRET, or name its file in GERAFT_SECRET_FILE. If GERAFT_DIRECTORY is se
 (docs/operations/set-up.md).
 
 In scripts, use --json. Its format is stable, while the layout of tables may change between releases. A command that
-fails prints one line to stderr, and exits with status 1."""
+fails prints one line to stderr, and exits with status 1. If the command line itself is invalid, the status is 2."""
 COMPLETION_HELP = """To complete commands and options with the Tab key in zsh, add the following line to `~/.zshrc`,
 after `compinit`. For bash or fish, write bash_source or fish_source, and use the startup file of that shell.
 

@@ -16,9 +16,9 @@ Besides the variables of sites (geraft.sites.SiteSettings) and those of plugins,
 - GERAFT_DIRECTORY: The data directory of a site. Commands act on that site (docs/operations/set-up.md), and geraft-jobs
   stores its tasks in that node.
 - GERAFT_ACCEPT_EDITS: Lets a node start although your edited class gives past commands different results
-  (docs/data/changing-a-class.md).
-- GERAFT_LEAVE_OUT: Makes a node skip a command that no node can apply (docs/operations/troubleshooting.md). Set it on
-  all nodes.
+  (docs/data/changing-a-class.md#an-edit-after-a-crash).
+- GERAFT_LEAVE_OUT: Makes a node skip a command that no node can apply
+  (docs/operations/troubleshooting.md#an-entry-that-no-node-can-apply). Set it on all nodes.
 """
 
 from __future__ import annotations

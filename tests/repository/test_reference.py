@@ -96,6 +96,7 @@ def test_lines_are_wrapped_and_headings_are_unique(name: str) -> None:
         ("__init__ calls a(b(1), 2).c() with x=True.", "`__init__` calls `a(b(1), 2).c()` with `x=True`."),
         ('Set the Client to "".', 'Set the `Client` to `""`.'),
         ("Go.\n\na, b: first\nline.\nc: second.", "Go.\n\n- `a`, `b`: first line.\n- `c`: second."),
+        ("Pass shop.state:Shop.", "Pass `shop.state:Shop`."),
         ("Limits: none.", "Limits: none."),
         ("Steps:\n1. One.\n2. Two.", "Steps:\n\n1. One.\n2. Two."),
         ("The value is\n0. It stays.", "The value is 0. It stays."),
@@ -113,6 +114,7 @@ def test_docstring_is_converted_to_markdown(docstring: str, expected: str) -> No
     [
         ("A size.", "16 * MIB", Setting("16 MiB", "A size.", "")),
         ("A count.\n\nMore.", "10_000", Setting("10000", "A count.", "More.")),
+        ("A count.", "1_234_567", Setting("1234567", "A count.", "")),
         ("A name.", '""', Setting("none", "A name.", "")),
         ("A name. Default:\nthat of the site.", "None", Setting("that of the site", "A name.", "")),
         ("A path. Required.", '""', Setting("required", "A path.", "")),

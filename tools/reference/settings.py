@@ -39,7 +39,7 @@ def shown_default(source: str) -> str:
     value = ast.literal_eval(source or "None")
     if value in (None, ""):
         return NO_DEFAULT
-    return f"`{source}`" if isinstance(value, bool | str) else f"{value:g}"
+    return f"`{source}`" if isinstance(value, bool | str) else f"{value:.15g}"
 
 
 def described_setting(docstring: str, default_source: str, marks: str = "") -> Setting:

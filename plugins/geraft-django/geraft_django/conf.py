@@ -24,7 +24,7 @@ KEYS = (*SETTING_NAMES, "APP", "REAL_CACHE_IN_TESTS")
 
 - APP: The class of the replicated object, or its dotted path, such as "shop.state.Shop". The default class holds the
   site's databases and caches. If you still need those, derive your class from Structures, and keep the name of the
-  existing data (docs/data/structures.md). Default: `Structures`.
+  existing data (docs/data/structures.md#your-own-commands). Default: `Structures`.
 - REAL_CACHE_IN_TESTS: With True, the caches and sessions of the site's tests are in the real cluster, and not in
   memory. Default: False.
 """

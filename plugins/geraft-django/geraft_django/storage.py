@@ -57,6 +57,10 @@ class GeraftStorage(Storage):  # type: ignore[misc]
       path() raises NotImplementedError.
     - copies_bytes_max: The total size above which the least recently used copies are removed.
 
+    `save` raises SuspiciousFileOperation for a name with a NUL, a surrogate, or more than 1,024 characters. It raises
+    FileExistsError if the name uses a file as a directory, or with allow_overwrite if a directory has that name. A
+    directory exists only while it has files.
+
     Unlike rows, the files of a test are not rolled back. GeraftTestMixin begins each test class without files. To keep
     private files out of reach of every URL pattern of the default storage, put them into a second storage with another
     `database`.
@@ -81,6 +85,10 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 
         The path of a missing file can be neither read nor created. Without the option copies_directory, the method
         raises NotImplementedError, by which packages detect a remote storage.
+
+        Each copy counts as at least 64 KiB. Copies that were requested in the last minute are never removed, so they
+        can exceed copies_bytes_max. If the disk is almost full, the method raises OSError instead of adding a copy.
+        Methods such as `exists`, `open` and `delete` accept the result in place of the name.
 
         The copy of a deleted upload stays until its space is needed. To remove all copies, stop the site, run
         `chmod -R u+w` on the folder `geraft-DATABASE-UID`, and delete it.

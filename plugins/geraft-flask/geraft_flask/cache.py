@@ -119,8 +119,8 @@ class GeraftCache(BaseCache):
     - default_timeout: Lifetime in seconds of an item that is stored without a timeout. 0 means no expiry.
     - maxsize: The number of items above which the oldest ones are removed. 0 means no limit.
     - bytes_max: The size in bytes above which the cache drops its oldest items of more than 4 KiB. 0 means no limit.
-      With Flask-Caching, the default is 64 MiB unless you set the limit on items. It has no effect below feature level
-      7.
+      With Flask-Caching, the default is 64 MiB unless you set CACHE_THRESHOLD or `maxsize`. It has no effect below
+      feature level 7.
     - secret_key: The key that signs pickled values. If you pass `store`, there is no default key. Default: SECRET_KEY.
     - signed_only: With True, values without a valid signature count as missing, including values written by releases
       before 0.3.0, and a missing key raises ConfigError. Without this option, anyone with access to the cluster can

@@ -81,14 +81,14 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     about a second late. Starting a chord writes to the result backend first. So during an outage even
     chord.apply_async(retry=False) waits for the time limit of a call, and then raises BackendStoreError.
 
-    Below feature level 7, a chord must end within `result_expires` after its start. Otherwise neither its body nor its
-    error handlers run. At feature level 1, the body of a chord may be sent twice.
-
     If the cluster is also the broker, the body of a chord is sent only once, even if a worker dies. With another
     broker, a death or an outage at the wrong moment may send the body twice. If a task of the header fails, or the body
     can't be sent, each error handler of the body runs once. Celery calls a handler with the arguments (request, exc,
     traceback) directly, within the time limit of the header task that ended last. If that process dies meanwhile, the
     handler runs again.
+
+    Below feature level 7, a chord must end within `result_expires` after its start. Otherwise neither its body nor its
+    error handlers run. At feature level 1, the body of a chord may be sent twice.
     """
 
     supports_autoexpire = True

@@ -219,7 +219,7 @@ def names_that_exist(registry: CollectorRegistry) -> set[str]:
     return names
 
 
-def test_metrics_in_dashboard_alerts_and_readme_exist(
+def test_metrics_in_dashboard_alerts_and_reference_exist(
     registry: CollectorRegistry, three: dict[str, RaftNode], with_database: RaftNode
 ) -> None:
     three["n1"].wait_for_leader(20)

@@ -23,7 +23,7 @@ DEFAULTS: dict[str, Any] = {
 """All OPTIONS with their defaults.
 
 - isolation_level: With `"read committed"`, an atomic() block takes the write lease only at its first write or
-  select_for_update(). Default: "serializable".
+  select_for_update() (docs/sites/django.md#read-committed). Default: "serializable".
 - transaction_mode: When a serializable atomic() block takes the write lease. With "IMMEDIATE", the block waits for the
   lease at its first statement. From then on, no other transaction can make the block fail. With "DEFERRED", the block
   does not ask for the lease until its first write. That write fails if another transaction has committed since the
