@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import inspect
 import re
@@ -16,6 +17,8 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "reference" / "settings.md").read_text()
 NOT_VARIABLES = {"GERAFT_PLAIN_SQLITE"}
 """Names that only look like environment variables. This one is an internal key in Django's DATABASES."""
+COMPOSED = {"GERAFT_AUDIT_FILE"}
+"""Variables whose names the code puts together from parts."""
 
 
 def rows_under(heading: str) -> dict[str, str]:
@@ -42,6 +45,15 @@ def check_section(heading: str, defaults: Mapping[str, object]) -> None:
 
 def defaults_of(cls: type) -> dict[str, object]:
     return {name: parameter.default for name, parameter in inspect.signature(cls).parameters.items()}
+
+
+def without_docstrings(source: str) -> str:
+    """Return only the code. The page is generated from the docstrings, so these can't show what the code reads."""
+    tree = ast.parse(source)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            node.value.value = ""
+    return ast.unparse(tree)
 
 
 def test_every_node_setting_is_documented_with_its_default() -> None:
@@ -78,7 +90,8 @@ def test_every_option_of_django_tasks_is_documented() -> None:
 def test_every_flask_setting_is_documented() -> None:
     from geraft_flask import cache
 
-    keys = set(re.findall(r"\bCACHE_\w+", inspect.getsource(cache.flask_caching))) - {"CACHE_TYPE"}
+    keys = set(re.findall(r"\bCACHE_\w+", without_docstrings(inspect.getsource(cache.flask_caching))))
+    keys |= {"CACHE_ARGS", "CACHE_OPTIONS"}  # Flask-Caching passes these two as arguments
     check_section("Flask-Caching", dict.fromkeys(keys) | {"CACHE_THRESHOLD": cache.THRESHOLD})
     check_section("Arguments of GeraftCache", defaults_of(cache.GeraftCache))
 
@@ -101,9 +114,12 @@ def test_every_celery_option_is_documented() -> None:
 
 def test_every_environment_variable_is_documented() -> None:
     patterns = ("geraft/**/*.py", "geraft_*.py", "plugins/*/geraft_*.py", "plugins/*/geraft_*/**/*.py")
-    source = "\n".join(path.read_text() for pattern in patterns for path in ROOT.glob(pattern))
-    in_source = set(re.findall(r"\bGERAFT_[A-Z_]*[A-Z]\b", source)) - NOT_VARIABLES
+    sources = [path.read_text() for pattern in patterns for path in ROOT.glob(pattern)]
+    code = [without_docstrings(source) for source in sources if "GERAFT_" in source]
+    in_source, in_code = (
+        set(re.findall(r"\bGERAFT_[A-Z_]*[A-Z]\b", "\n".join(texts))) - NOT_VARIABLES for texts in (sources, code)
+    )
     of_sites = {f"GERAFT_{name}" for name in SETTING_NAMES}
     documented = {*rows_under("Plugin settings"), *rows_under("Environment variables")}
-    assert documented - of_sites == in_source - of_sites
+    assert documented - of_sites == in_source - of_sites == (in_code | COMPOSED) - of_sites
     assert {f"GERAFT_{name}" for name in KNOWN_NAMES} == documented | of_sites
