@@ -93,6 +93,22 @@ class ReplicatedObject:
     - The function uses `random`, a clock, or a global object of a library other than `logging`, `os`, `pathlib` and
       `re`.
     - A command or a query reads the variable without calling the function.
+    - The function does not test the variable itself, but leaves that to a method or to a function with parameters.
+    - The replicated object refers to a mutable part of the value.
+    - Commands change a boolean variable, which might record that the set-up is done.
+    - The snapshot already contains the variable, as a snapshot of release 0.6.0 may.
+
+    Later releases will not change this search. It has these limits:
+
+    - It misses a variable that is reached through getattr(), an import inside a function, a dict of functions, or a
+      method of a global instance.
+    - It may store a variable of more than 1 KiB that commands only read, if other code changes that variable.
+    - It stores the caches and metrics that commands update.
+    - Snapshots leave out a value of an unsupported type, and then all boolean variables too. The node's warning names
+      these variables, unless they hold only an object of a library.
+    - A failed call is not undone in the variables, and its undo may repeat the changes of earlier commands.
+    - Nodes do not compare the variables, and several nodes in one process all change the same variables.
+    - An assignment after geraft.open overwrites the restored value.
 
     A call is refused if it is larger than Config.message_bytes_max, or if its arguments contain:
 
