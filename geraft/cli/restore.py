@@ -181,6 +181,10 @@ def restore(
     if if_empty and (member := _running_member(node_id, voters)):
         click.echo(f"{member} runs in a cluster: nothing to do, as {node_id} joins it when started with the list")
         return
+    if current_site() is None:  # before anything is written, as it raises for unreadable credentials
+        start = _how_to_start(node_id, voters[node_id], data_dir, storage)
+    else:
+        start = f"start the site, whose members are {', '.join(sorted(voters))}"
     with (
         restoring(data_dir, log_name(storage)) as temporary,
         moment_in_backup(source, at, key_file, log_place) as moment,
@@ -196,9 +200,6 @@ def restore(
                 name = class_name_in(moment.chunks())
                 raise (_missing_class(name) if name else missing_app(without_secrets(source))) from error
             raise
-    start = _how_to_start(node_id, voters[node_id], data_dir, storage)
-    if current_site() is not None:
-        start = f"start the site, whose members are {', '.join(sorted(voters))}"
     click.echo(f"{data_dir} holds node {node_id} with the state after entry {moment.last_entry.index}; {start}")
     others = f"; restore the other nodes with --at {local_time(moment.at)}" if len(voters) > 1 and moment.log else ""
     if at is not None or moment.log is not None:  # else the moment is that of the backup

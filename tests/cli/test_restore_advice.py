@@ -15,6 +15,7 @@ from cli_processes import Command, assert_one_line, ready_line, serving
 
 from geraft import Client
 from geraft import open as opened
+from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
@@ -80,3 +81,25 @@ def test_suggested_option_and_command_bring_the_data_back(
         ready_line(process)
         with Client([address]) as client:
             assert count_up(kind.over(client)) == 2
+
+
+def test_restore_does_not_fail_after_writing_if_the_secret_is_lost(
+    geraft: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The advice for `geraft serve` depends on the secret. The advice for a site does not."""
+    monkeypatch.chdir(tmp_path)
+    (address,) = free_addresses(1)
+    with opened("old", Structures, id="n1", members={"n1": address}) as store:
+        count_up(store)
+        assert geraft("backup", "monday", "--seeds", address).returncode == 0
+    monkeypatch.setenv("GERAFT_SECRET_FILE", "lost")
+
+    options = shlex.split(f"--id n1 --data-dir new --bootstrap n1={address} --app geraft.structures:Structures")
+    refused = geraft("restore", "monday", *options)
+    assert "GERAFT_SECRET_FILE names can't be read" in refused.stderr
+    assert refused.returncode == 1 and not Path("new").exists()
+
+    monkeypatch.setenv("GERAFT_DIRECTORY", str(tmp_path / "n1"))
+    monkeypatch.setenv("GERAFT_MEMBERS", f"n1={address}")
+    restored = geraft("restore", "monday")
+    assert restored.returncode == 0 and "start the site" in restored.stdout, restored.stderr
