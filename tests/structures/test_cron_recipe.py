@@ -2,7 +2,7 @@
 
 Each "machine" is a directory with a node, the script of the page, and a job. The test takes the place of cron. No step
 depends on the speed of the machine: a job ends only when its input is closed, and all time limits are raised or meant
-to expire.
+to expire. Cases that need the same failure share one cluster.
 """
 
 from __future__ import annotations
@@ -15,13 +15,16 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 import geraft
+from geraft.common import time_limits
 from geraft.security.secret import new_secret
 from geraft.structures import Structures
+from geraft.structures.coordination.claims import LEASE_SECONDS
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.required]
@@ -30,7 +33,11 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/data/structures.md").read_text()
 IDS = ("n1", "n2", "n3")
 WAIT_SECONDS = 500
+SKIPPED = (0, "")
+"""The status and the output of a script that leaves the job to another machine."""
 SECRET = new_secret()
+ENVIRONMENT = {"PATH": os.defpath, "PYTHONPATH": str(ROOT), time_limits.VARIABLE: f"call_report_seconds={WAIT_SECONDS}"}
+"""As under cron, the site's variables are missing. The limit suppresses the warning about a slow election."""
 NODE = f"""
 import sys, time, geraft
 from geraft.structures import Structures
@@ -58,6 +65,7 @@ class Machines:
     def __init__(self, folder: Path, cleanup: ExitStack) -> None:
         self._folder, self._cleanup = folder, cleanup
         self._members = dict(zip(IDS, free_addresses(3), strict=True))
+        self._numbers = count()
         (folder / "runs").touch()
         for id in IDS:
             (folder / id).mkdir()
@@ -81,37 +89,56 @@ class Machines:
             assert output is not None and output.readline() == "started\n"
 
     def fire(
-        self, id: str, *, window_seconds: float = 43200, wait_seconds: float = WAIT_SECONDS
+        self,
+        id: str,
+        *,
+        window_seconds: float = 43200,
+        wait_seconds: float = WAIT_SECONDS,
+        lease_seconds: float = WAIT_SECONDS,
     ) -> subprocess.Popen[str]:
-        """Start the line of the crontab on this machine."""
+        """Start the line of the crontab on this machine. With a window of 0, the last run's window is over."""
         (script,) = re.findall(r"```python\n(# once\.py\n.*?)```", PAGE, re.DOTALL)
         (line,) = re.findall(r"^0 3 \* \* \* (.*)$", PAGE, re.MULTILINE)
         home = str(self._folder / id)
         script = replaced(script, "/srv/shop", home)
         script = replaced(script, "timeout_seconds=60) as store", f"timeout_seconds={WAIT_SECONDS}) as store")
         script = replaced(script, "timeout_seconds=60) as slot", f"timeout_seconds={wait_seconds}) as slot")
-        (self._folder / id / "once.py").write_text(script)
+        script = replaced(script, "once(name)", f"once(name, lease_seconds={lease_seconds})")
+        name = f"once{next(self._numbers)}.py"  # an earlier process may not have read its script yet
+        (self._folder / id / name).write_text(script)
         line = replaced(line, "/srv/shop", home)
         line = replaced(line, " 43200 ", f" {window_seconds} ")
-        line = replaced(line, ".venv/bin/python", sys.executable)
+        line = replaced(line, ".venv/bin/python once.py", f"{sys.executable} {name}")
         return self._start(id, ["/bin/sh", "-c", line], subprocess.STDOUT)
 
-    def fire_and_hold(self, id: str, *, window_seconds: float = 43200) -> subprocess.Popen[str]:
-        """Start the line of the crontab, and block until the job has begun."""
+    def begin_short_lease(self, id: str) -> subprocess.Popen[str]:
+        """Start a run in a new window, with a lease that soon expires unless it is renewed. Block until the job begins.
+
+        On a slow machine, such a lease may expire before the script learns that it was chosen. The script then skips
+        the job, and is started again.
+        """
         before = self.runs
-        cron = self.fire(id, window_seconds=window_seconds)
-        wait_until("the job begins", lambda: self.runs != before or cron.poll() is not None, WAIT_SECONDS)
-        assert self.runs == [*before, id], end_of(cron)
-        return cron
+        for lease_seconds in (1, 4, 16, WAIT_SECONDS / 2):
+            cron = self.fire(id, window_seconds=0, lease_seconds=lease_seconds)
+            self.wait_until_begun_or_ended(cron, before)
+            if self.runs != before:
+                assert self.runs == [*before, id]
+                return cron
+            assert end_of(cron)[0] == 0
+        pytest.fail(f"{id} always skips the job")
+
+    def wait_until_begun_or_ended(self, cron: subprocess.Popen[str], runs_before: list[str]) -> None:
+        wait_until("the job begins", lambda: self.runs != runs_before or cron.poll() is not None, WAIT_SECONDS)
 
     def wait_until_unfinished(self) -> None:
-        wait_until("the run is recorded as unfinished", lambda: self.job.slots().unfinished, WAIT_SECONDS)
+        last = self.job.slots().last
+        wait_until("the run is recorded as unfinished", lambda: last in self.job.slots().unfinished, WAIT_SECONDS)
 
     def _start(self, id: str, arguments: list[str], stderr: int) -> subprocess.Popen[str]:
         process = subprocess.Popen(
             arguments,
             cwd=self._folder / id,
-            env={"PATH": os.defpath, "PYTHONPATH": str(ROOT)},  # cron passes on none of the site's variables
+            env=ENVIRONMENT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=stderr,
@@ -149,63 +176,68 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         yield Machines(tmp_path, cleanup)
 
 
+def test_page_names_the_default_lease() -> None:
+    recipe = PAGE[PAGE.index("### Run a job from cron") : PAGE.index("### Jobs at certain times")]
+    assert set(re.findall(r"(?:about|tries for) (\d+) seconds", recipe)) == {f"{LEASE_SECONDS:g}"}
+
+
 def test_one_of_three_machines_runs_the_job_in_each_window(machines: Machines) -> None:
     crons = {id: machines.fire(id) for id in IDS}
     wait_until("two machines skip the job", lambda: sum(one.poll() is None for one in crons.values()) < 2, WAIT_SECONDS)
     wait_until("the job begins", lambda: machines.runs, WAIT_SECONDS)
     (chosen,) = machines.runs
     running = crons.pop(chosen)
-    assert [end_of(cron)[0] for cron in crons.values()] == [0, 0]
+    assert [end_of(cron) for cron in crons.values()] == [SKIPPED, SKIPPED]
     late, later = crons
+    first_start = machines.job.slots().last
 
-    assert end_of(machines.fire(late))[0] == 0  # during the job
-    assert running.poll() is None
-    assert end_of(running)[0] == 0
-    assert end_of(machines.fire(later))[0] == 0  # after the job
+    assert end_of(machines.fire(late)) == SKIPPED  # during the job
     assert machines.runs == [chosen]
 
     time.sleep(0.1)
-    assert end_of(machines.fire(late, window_seconds=0.1))[0] == 0
+    assert end_of(machines.fire(late, window_seconds=0.1))[0] == 0  # after the window, but still during the job
     assert machines.runs == [chosen, late]
+    assert machines.job.slots().last > first_start  # the window begins anew
+    assert running.poll() is None
+    assert end_of(running)[0] == 0
+
+    assert end_of(machines.fire(later)) == SKIPPED  # after the job
+    assert machines.runs == [chosen, late]
+    slots = machines.job.slots()
+    assert (slots.running, slots.unfinished) == ([], [])
 
 
-def test_run_of_a_dead_machine_is_recorded_and_not_repeated(machines: Machines) -> None:
-    kill(machines.fire_and_hold("n1"), machines.nodes["n1"])
-    machines.wait_until_unfinished()
-    assert end_of(machines.fire("n2"))[0] == 0
-    assert machines.runs == ["n1"]
-
-    time.sleep(0.1)
-    assert end_of(machines.fire("n2", window_seconds=0.1))[0] == 0
-    assert machines.runs == ["n1", "n2"]
-
-
-def test_failed_run_is_recorded_and_not_repeated(machines: Machines) -> None:
-    status, output = end_of(machines.fire_and_hold("n1"), "3\n")
+def test_failed_run_and_run_of_a_dead_machine_are_recorded_and_not_repeated(machines: Machines) -> None:
+    status, output = end_of(machines.begin_short_lease("n1"), "3\n")
     assert status == 1 and "exit status 3" in output
     machines.wait_until_unfinished()
-    assert end_of(machines.fire("n2"))[0] == 0
+    assert end_of(machines.fire("n2")) == SKIPPED
     assert machines.runs == ["n1"]
 
+    kill(machines.begin_short_lease("n1"), machines.nodes["n1"])
+    machines.wait_until_unfinished()
+    assert end_of(machines.fire("n2")) == SKIPPED
+    assert machines.runs == ["n1", "n1"]
 
-def test_no_machine_runs_the_job_without_a_majority(machines: Machines) -> None:
+    without_node = machines.fire("n1", window_seconds=0, wait_seconds=1)
+    assert end_of(machines.fire("n2", window_seconds=0))[0] == 0
+    status, output = end_of(without_node)
+    assert status == 1 and output.splitlines()[-1].startswith("geraft.errors.")
+    assert machines.runs == ["n1", "n1", "n2"]
+
+
+def test_without_a_majority_a_job_continues_but_none_begins(machines: Machines) -> None:
+    running = machines.begin_short_lease("n1")
     kill(machines.nodes["n2"], machines.nodes["n3"])
-    status, output = end_of(machines.fire("n1", wait_seconds=1))
-    assert status == 1 and "geraft.errors." in output.splitlines()[-1]
-    assert machines.runs == []
-
-    machines.start_nodes("n2")
-    time.sleep(0.1)
-    assert end_of(machines.fire("n2", window_seconds=0.1))[0] == 0
-    assert machines.runs == ["n2"]
-
-
-def test_job_continues_if_the_majority_is_lost(machines: Machines) -> None:
-    cron = machines.fire_and_hold("n1")
-    kill(machines.nodes["n2"], machines.nodes["n3"])
-    status, output = end_of(cron)
+    due = machines.fire("n1", window_seconds=0, wait_seconds=1)
+    status, output = end_of(running)
     assert status == 0 and "its slot is unfinished" in output
+    status, output = end_of(due)
+    assert status == 1 and output.splitlines()[-1].startswith("geraft.errors.")
+    assert machines.runs == ["n1"]
 
     machines.start_nodes("n2")
-    assert end_of(machines.fire("n2"))[0] == 0
+    assert end_of(machines.fire("n2")) == SKIPPED
     assert machines.runs == ["n1"]
+    assert end_of(machines.fire("n2", window_seconds=0))[0] == 0
+    assert machines.runs == ["n1", "n2"]
