@@ -300,8 +300,8 @@ peer_caught_up = _signal(
 
 snapshot_created = _signal(
     "snapshot_created",
-    "A snapshot was stored durably. This node either made the snapshot, or received it from the leader. index,"
-    " size_bytes: int.",
+    "A snapshot was stored durably. This node either made the snapshot, or received it from the leader. The snapshot"
+    " of a clean stop causes no signal. index, size_bytes: int.",
 )
 snapshot_failed = _signal(
     "snapshot_failed",

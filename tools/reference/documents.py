@@ -207,7 +207,7 @@ def facts(member: Definition, doc: str) -> tuple[object, ...]:
 def index(introduction: str, titles: dict[str, str]) -> str:
     """Return the first page of the reference. `titles` has the title of each other file by its name."""
     links = "\n".join(f"- [{title}]({name})" for name, title in titles.items())
-    return "\n\n".join(["# Reference", *map(wrap, introduction.split("\n\n")), links, wrap(NOTICE)]) + "\n"
+    return "\n\n".join(["# Index of the reference", *map(wrap, introduction.split("\n\n")), links, wrap(NOTICE)]) + "\n"
 
 
 def joined(blocks: Iterable[str]) -> str:
