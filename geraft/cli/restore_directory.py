@@ -40,7 +40,7 @@ def check_unused(data_dir: Path) -> None:
     if log := find_log(data_dir):
         raise Failed(
             f"{log} exists: restore does not overwrite the state of a node. Stop the node, and move its directory away."
-            " If you are repeating an interrupted restore, the first one was complete"
+            " Do that also after an interrupted restore, as a node may have started there without the data"
         )
     if state := find_state(data_dir):
         raise Failed(

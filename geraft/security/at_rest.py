@@ -100,7 +100,8 @@ def unseal(stored: Iterator[bytes], keys: Keys, name: str) -> Iterator[bytes]:
     key = next((key for key in _checked(keys) if _name_of(key) == key_name), None)
     if key is None:
         raise KeyMissing(
-            f"{name} was encrypted with a key that is not among those given: add the key of that time to the key file"
+            f"{name} was encrypted with a key that is not among those given: add the key of that time as the last line"
+            " of the key file"
         )
     cipher = _cipher(key, salt, name)
 
