@@ -17,21 +17,16 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 
 
-def table_rows(text: str) -> list[list[str]]:
-    """Return the cells of each table row, without empty ones at its end."""
-    rows = re.findall(r"^\|(.*)\|$", text, re.MULTILINE)
-    return [[cell.strip() for cell in row.rstrip(" |").split("|")] for row in rows]
+def tables_under(page: Path, heading: str) -> list[list[str]]:
+    """Return the lines of each table in the section."""
+    section = page.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return [table.splitlines() for table in re.findall(r"(?:^\|.*\n)+", section, re.MULTILINE)]
 
 
-def headline_rows(page: Path, heading: str) -> list[list[str]]:
-    return table_rows(page.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0])[2:]
-
-
-def test_figures_of_the_readme_are_ranges_from_the_page_about_performance() -> None:
-    headlines = headline_rows(ROOT / "README.md", "How fast it is")
-    assert len(headlines) >= 3
-    assert [row for row in headlines if not re.match(r"[\d.]+ to [\d.]+ times ", row[-1])] == []
-    assert [row for row in headlines if row not in headline_rows(DOCS / "about/performance.md", "What to expect")] == []
+def test_figures_of_the_readme_are_the_headlines_of_the_page_about_performance() -> None:
+    ratios, pauses = tables_under(ROOT / "README.md", "How fast it is")
+    assert [ratios, pauses] == tables_under(DOCS / "about/performance.md", "What to expect")
+    assert [row for row in ratios[2:] if not re.search(r"\| [\d.]+ to [\d.]+ times ", row)] == []
 
 
 def test_readme_names_the_present_version() -> None:

@@ -128,7 +128,8 @@ class LogCheck:
         if self._spec.group or not self._finds_leader(self._listed_others()):
             raise StorageForeign(
                 f"a restore into {directory} has not finished: wait for it, or run geraft restore again."
-                " To give the restore up, replace the directory with the earlier one. Without that, the node starts empty",
+                " To give the restore up, replace the directory with the earlier one. Without that, the node starts"
+                " empty",
                 path=directory,
             )
 
