@@ -151,8 +151,20 @@ def open(
     backup: the URL or the settings of a continuous backup (docs/operations/backups.md). Pass the same on all machines.
     timeout_seconds: the time limit for starting the node, or for finding the process that runs it.
 
-    The call blocks until it has started the node, or has found the process that runs the node. It does not wait for a
-    leader. Raises the errors of RaftNode and RaftNode.start.
+    Unless the role is "attach", the call blocks until it has started the node, or has found the process that runs the
+    node. It never waits for a leader. Raises the errors of RaftNode and RaftNode.start.
+
+    With role="attach", open() does not check that the node runs. It returns at once if it has an address to try: the
+    address at which the node has last run, or one from `members` or `join`. If no server answers there, the later calls
+    raise Unreachable. Only without any address does open() wait for the node, and it raises NodeStopped after
+    timeout_seconds.
+
+    With role="spawn", the node process inherits the interpreter, sys.path, environment, user and resource limits of the
+    process that starts it. If the node fails to start, that process raises the error.
+
+    The node process logs to node.log in the data directory, and renames that file to node.log.1 at 10 MiB. You can also
+    use logrotate, which needs to send no signal, because the process opens the new file within a second. Use its option
+    `delaycompress` to keep the lines of that second, and let the site's user own the new file.
     """
     if not os.fspath(directory):
         raise ConfigError('directory is an empty string: pass a path, or "." for the current directory')

@@ -90,7 +90,7 @@ class Uploads:
 
     def listdir(self, path: str) -> tuple[list[str], list[str]]:
         """Return two sorted lists of names: the subdirectories of `path`, and its files. The cost depends on their
-        number, and not on the files within the subdirectories.
+        number, and not on the files within the subdirectories. For a missing directory, both lists are empty.
         """
         prefix = f"{clean_name(path)}/".removeprefix("./")
         with self._transaction(["BEGIN"]) as connection:
@@ -252,7 +252,11 @@ class Upload(io.RawIOBase):
         self.id, self.size, self.modified = rows[0]
 
     def headers(self) -> dict[str, str]:
-        """Return HTTP headers that let a browser display or download the file, without running scripts in the file."""
+        """Return HTTP headers that let a browser display or download the file, without running scripts in the file.
+
+        Images, plain text, CSS and subtitles are displayed in a sandbox. PDF, audio and video are displayed without
+        one. All other files are downloaded.
+        """
         kind, encoding = mimetypes.guess_type(f"/{self.path}")  # without the slash, "data:..." would count as a URL
         if encoding or not kind or not _DISPLAYED_TYPES.fullmatch(kind):
             kind = "application/octet-stream"  # browsers download it, and refuse it as a script

@@ -110,6 +110,9 @@ class OpenedNode(NodeMethods):
     its next attempt after 30 s at the earliest. A node that was started with role="own" or by `geraft serve` is never
     handed over.
 
+    In case 4, a shell or management command is idle when it has made no write for one second. A management command
+    whose name begins with "run" or ends with "worker" keeps the node.
+
     To choose the process that runs the node, geraft ranks the processes by these rules, in this order:
 
     1. A process comes last if it has failed to take the node over, or if its version of the replicated class could not
@@ -239,6 +242,9 @@ class OpenedNode(NodeMethods):
         If the node runs here, it transfers leadership and stops, and another process takes it over. With role="spawn",
         the last process to stop waits until the node has uploaded its last writes to the continuous backup, transferred
         leadership and made its last snapshot.
+
+        If the cluster does not answer for twice as long as a call's timeout, the process gives the queued commands up,
+        and logs their number.
 
         Blocks like RaftNode.stop. Calling it again is harmless. Later calls of other methods raise NodeStopped.
         """

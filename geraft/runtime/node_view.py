@@ -24,7 +24,12 @@ CallLater = Callable[[float, Callable[[], None]], None]
 
 
 class RaftView:
-    """Read-only facts about the core. Outside of the node loop, a value may be outdated."""
+    """Read-only facts about the core. Outside of the node loop, a value may be outdated.
+
+    There, use a value only as a hint, unless a docstring shows why you can rely on it (core/state.py). For example, the
+    voters and the peers only decide whether the applier postpones writing database pages, or makes a snapshot that
+    refers to files.
+    """
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -71,7 +76,11 @@ class RaftView:
         return marks[-1].wall_us if marks else 0
 
     def log_base_index(self) -> int:
-        """Return the last entry that was cut from the log."""
+        """Return the last entry that was cut from the log.
+
+        The applier deletes the recorded outcomes up to it. An outdated value is harmless, because the index only rises,
+        and a snapshot covers all entries up to it.
+        """
         return self._raft.log.base.index
 
     def log_holds(self, entry: EntryId) -> bool:

@@ -42,14 +42,28 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 
         STORAGES = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}, "staticfiles": ...}
 
-    The class has the methods of Django's storages. Its arguments are the keys of the storage's OPTIONS:
+    The class has the methods of Django's storages.
 
-    database: the name of the database in the cluster. Storages with the same name have the same files.
-    base_url: the URL at which `serve` is installed; by default MEDIA_URL.
-    bytes_max: the size limit of a file. A larger one raises CommandTooLarge.
-    allow_overwrite: whether `save` replaces a file of the same name, instead of choosing another name.
-    copies_directory: a local directory for the read-only copies that `path` returns. Without it, files have no path.
-    copies_bytes_max: the total size above which the least recently used copies are removed.
+    Its arguments are the keys of the storage's OPTIONS:
+
+    - bytes_max: The size limit of a file, in bytes or as a string such as `"20 MiB"`. A larger one raises
+      CommandTooLarge.
+    - database: The name of the database in the cluster. Storages with the same name have the same files, so sites that
+      share a cluster need different names.
+    - base_url: The URL at which the view `serve` is installed. Default: MEDIA_URL.
+    - allow_overwrite: With True, a new file replaces a file of the same name. By default, the new file gets another
+      name.
+    - copies_directory: A local directory, such as "/var/tmp", for the read-only copies that path() returns. Without it,
+      path() raises NotImplementedError.
+    - copies_bytes_max: The total size above which the least recently used copies are removed.
+
+    `save` raises SuspiciousFileOperation for a name with a NUL, a surrogate, or more than 1,024 characters. It raises
+    FileExistsError if the name uses a file as a directory, or with allow_overwrite if a directory has that name. A
+    directory exists only while it has files.
+
+    Unlike rows, the files of a test are not rolled back. GeraftTestMixin begins each test class without files. To keep
+    private files out of reach of every URL pattern of the default storage, put them into a second storage with another
+    `database`.
     """
 
     database: str = "uploads"
@@ -71,6 +85,13 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 
         The path of a missing file can be neither read nor created. Without the option copies_directory, the method
         raises NotImplementedError, by which packages detect a remote storage.
+
+        Each copy counts as at least 64 KiB. Copies that were requested in the last minute are never removed, so they
+        can exceed copies_bytes_max. If the disk is almost full, the method raises OSError instead of adding a copy.
+        Methods such as `exists`, `open` and `delete` accept the result in place of the name.
+
+        The copy of a deleted upload stays until its space is needed. To remove all copies, stop the site, run
+        `chmod -R u+w` on the folder `geraft-DATABASE-UID`, and delete it.
         """
         if (copies := self._copies()) is None:
             raise NotImplementedError(
@@ -154,6 +175,10 @@ class StoredFile(files.File):  # type: ignore[misc]
 
     The copy is discarded if an exception ends the `with` block, and with a RuntimeWarning if the file is never closed.
     In the mode "x", `close` raises the FileExistsError.
+
+    Outside a `with` block, `close` always stores the file, and raises if it is too large or has an invalid name. So a
+    wrapper such as io.TextIOWrapper can store a half-written file after an exception. zipfile does not close a file
+    that you pass to it.
     """
 
     def __init__(self, storage: GeraftStorage, name: str, mode: str) -> None:
@@ -263,6 +288,10 @@ def serve(request: http.HttpRequest, name: str, storage: str = "default") -> htt
     can't leave the folder with which it begins.
 
     storage: the key of a GeraftStorage in STORAGES.
+
+    A URL with the component "." also becomes a 404. The response has an ETag, and browsers revalidate the file at each
+    use unless you add a Cache-Control header. Each 512 KiB costs a round trip to the leader, except with the
+    consistency "lease".
     """
     # In a URL, "." could pass for the name of a folder. Browsers never send it, but the site's own names may have it.
     if ".." in os.fspath(name).split("/") or "." in request.path.split("/"):

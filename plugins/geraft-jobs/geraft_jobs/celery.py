@@ -51,12 +51,18 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
     before its task is sent, and only one beat can record it. So a run is sent once, or not at all if the beat dies
     between the two steps.
 
+    If you stop the active beat, another one takes over at once. `store.election(geraft_name).leader` shows which beat
+    is active.
+
     Settings of the Celery app:
 
-    geraft_store: the Structures object that geraft.open returned, a function that returns it, or "package.module:name"
-    of either.
-    geraft_name: a name that must differ for each app of a cluster.
-    geraft_lease_seconds: the time after the death of the active beat until another one can take over.
+    - geraft_store: The Structures object that geraft.open returned, a function that returns it, or the
+      "package.module:name" of either. In Django's settings, write `CELERY_GERAFT_STORE = "geraft_django:store"`.
+      Required.
+    - geraft_name: Beats with the same name elect one active beat. Each Celery application of a cluster needs its own
+      name. Default: `celery beat`.
+    - geraft_lease_seconds: How long after a failure of the active beat another beat takes over. The active beat writes
+      to the cluster three times in each such period, so a higher value causes fewer writes. Default: 1.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
