@@ -33,7 +33,9 @@ def megabytes_in(directory: Path) -> float:
     return size_bytes / 1e6
 
 
-def test_whole_directory_of_an_idle_node_shrinks_after_vacuum(tmp_path: Path) -> None:
+def test_whole_directory_of_an_idle_node_shrinks_after_vacuum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The log's file may keep half of this size unused. How much it keeps depends on the moments of the snapshots.
+    monkeypatch.setattr("geraft.storage.sqlite.REWRITTEN_BYTES_MAX", 8 * 2**20)
     options: dict[str, Any] = {
         "id": "n1",
         "members": {"n1": "127.0.0.1:0"},
