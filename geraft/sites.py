@@ -91,6 +91,7 @@ class Site:
 
     setting_format: a format string that turns a word such as MEMBERS into the name of the framework's setting, for
     error messages.
+    backup_key_file: the key with which the site's commands write and read backups, if `backup` is None.
 
     Without `id`, the node uses the id stored in its data directory. If none is stored, it uses the id of the member
     whose address belongs to this machine. As a last resort, the name of the data directory becomes the id. With a
@@ -112,6 +113,7 @@ class Site:
     timeout_seconds: float = 30.0
     setting_format: str = "GERAFT_{}"
     backup: ContinuousBackup | None = None
+    backup_key_file: str = ""
 
     _opener: ClassVar[str] = "site"
     """The value of Opener.kind."""
@@ -338,9 +340,8 @@ class SiteSettings(NamedTuple):
     """Where to save the backup: a URL such as s3://bucket/shop, or the absolute path of a directory that all machines
     share."""
     backup_key_file: str = ""
-    """A file with the key that encrypts the continuous backup. Without a key, the backup is not encrypted. Unless the
-    site has a BACKUP_URL, `geraft backup` ignores a value in the site's code, so set the variable
-    GERAFT_BACKUP_KEY_FILE."""
+    """A file with the key that encrypts the continuous backup, and the backups that the site's commands make. Without
+    a key, backups are not encrypted. The program `geraft` reads only the variable GERAFT_BACKUP_KEY_FILE."""
     backup_keep_days: float = KEEP_DAYS
     """How many days back a restore can go."""
     backup_segment_seconds: float = SEGMENT_SECONDS

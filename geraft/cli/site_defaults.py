@@ -92,11 +92,12 @@ def option_defaults(site: Site) -> dict[str, dict[str, Any]]:
         defaults["restore"] |= {"data_dir": site.directory, "node_id": site.node_id, "voters": voters}
         defaults["replay"]["place"] = defaults["doctor"]["directory"] = site.directory
         defaults |= {"recover": {"data_dir": site.directory}, "log": {"dump": {"place": site.directory}}}
-    if site.backup is not None:
-        key = {"key_file": site.backup.key_file} if site.backup.key_file else {}
-        defaults |= {"backup": key, "db": {"export": key}}
-        defaults["restore"] |= {"source": site.backup.url, **key}
-        defaults["verify-backup"] |= {"source": site.backup.url, **key}
+    key_file = site.backup_key_file if site.backup is None else site.backup.key_file
+    key = {"key_file": key_file} if key_file else {}
+    source = {} if site.backup is None else {"source": site.backup.url}
+    defaults |= {"backup": key, "db": {"export": key}}
+    defaults["restore"] |= source | key
+    defaults["verify-backup"] |= source | key
     return defaults
 
 

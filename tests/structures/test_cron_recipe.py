@@ -47,7 +47,7 @@ with geraft.open("data", Structures, **options) as store:
     store = store.with_options(timeout_seconds={WAIT_SECONDS}, exactly_once=True)
     store.set("started").add(id)  # a new cluster needs all its nodes, so the test must not kill one before this write
     while id not in store.with_options(consistency="stale").set("started"):
-        time.sleep(0.01)
+        time.sleep(0.01)  # poll until this node has applied the write
     print("started", flush=True)
     sys.stdin.read()
 """
@@ -194,7 +194,7 @@ def test_one_of_three_machines_runs_the_job_in_each_window(machines: Machines) -
     assert end_of(machines.fire(late)) == SKIPPED  # during the job
     assert machines.runs == [chosen]
 
-    time.sleep(0.1)
+    time.sleep(0.1)  # the short window of the next run must have passed; a longer delay changes nothing
     assert end_of(machines.fire(late, window_seconds=0.1))[0] == 0  # after the window, but still during the job
     assert machines.runs == [chosen, late]
     assert machines.job.slots().last > first_start  # the window begins anew
