@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 import socket
+import subprocess
+import sys
 import threading
 import time
 import tracemalloc
@@ -76,20 +78,22 @@ def test_pieces_are_rejected_when_too_large_or_unsupported() -> None:
         next(Pieces([piece(1, b"a", is_last=True)]).frames())
 
 
-def test_many_small_pieces_take_no_more_memory_than_is_reserved() -> None:
+def peak_bytes_for_many_small_pieces() -> int:
     """The sender ends, or stops, before the message is whole."""
-    peaks = []
-    for _ in range(3):  # tracemalloc also counts what other threads allocate meanwhile
-        reader = Pieces([piece(1, b"ab") * 100] * 100, bytes_max=20_000)
-        reader.takes_pieces = True
-        tracemalloc.start()
-        try:
-            with pytest.raises(OSError):
-                next(reader.frames())
-            peaks.append(tracemalloc.get_traced_memory()[1])
-        finally:
-            tracemalloc.stop()
-    assert min(peaks) < 100_000
+    reader = Pieces([piece(1, b"ab") * 100] * 100, bytes_max=20_000)
+    reader.takes_pieces = True
+    tracemalloc.start()
+    with pytest.raises(OSError):
+        next(reader.frames())
+    return tracemalloc.get_traced_memory()[1]
+
+
+def test_many_small_pieces_take_no_more_memory_than_is_reserved() -> None:
+    """A new process measures, because tracemalloc also counts the threads that earlier tests have left."""
+    code = (
+        f"import sys; sys.path[:] = {sys.path!r}\nfrom {__name__} import *\nprint(peak_bytes_for_many_small_pieces())"
+    )
+    assert int(subprocess.check_output([sys.executable, "-c", code], timeout=300)) < 100_000
 
 
 # Sending
