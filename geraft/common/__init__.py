@@ -2,6 +2,7 @@
 
 app_base.py           the name that an app declares, and the apps within a wrapper
 lazy.py               names of a package that are imported at their first use
+level_rules.py        the rules by which entries are applied at each feature level
 environment.py        reading values from environment variables and command lines
 forks.py              a forked child closes its parent's sockets, and loads its own copy of gRPC
 sqlite_mutexes.py     a forked child unlocks the global mutexes of SQLite

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 """The version is defined only here; `make release VERSION=...` writes it."""
 
 
@@ -136,6 +136,9 @@ MAIN_ADDITIONS = {
 """What a user gains from each level, for docs/reference/feature-levels.md. Unlike a row, its wording may change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number
 """The highest level that this release supports."""
+OLDEST_WRITTEN_LEVEL = 7
+"""The lowest level at which this release writes, and that it requires of other members. It still applies the stored
+entries of every level (common/level_rules.py)."""
 IDENTITY_LEVEL = 3
 """The feature level from which a cluster has a cluster identity."""
 BIRTH_LEVEL = 4
