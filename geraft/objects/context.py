@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from geraft.app import LogTime
+from geraft.common.level_rules import RULES
 
 if TYPE_CHECKING:
     from random import Random
@@ -26,15 +27,15 @@ class Context:
     """
 
     __slots__ = (
-        *("_of", "_on_node", "_purpose", "_random", "_within", "feature_level", "index", "omitted", "time", "versions"),
+        *("_of", "_on_node", "_purpose", "_random", "_within", "index", "omitted", "rules", "time", "versions"),
         "work",
     )
 
     def __init__(self, of: Any) -> None:
         self.time = LogTime()
         self.index = 0
-        self.feature_level = 1
-        """The feature level of the cluster; geraft's structures process commands by its rules."""
+        self.rules = RULES[1]
+        """The rules of the entry's feature level, by which geraft's structures process commands."""
         self.omitted: set[str] = set()
         """The names of the log entries that an operator has made every node skip; see OmittedEntries."""
         self.work = 0
@@ -140,7 +141,11 @@ class Context:
 
     def follow_level(self, level: int) -> None:
         """Take the feature level to which the log has raised the cluster."""
-        self.feature_level = level
+        self.rules = RULES[level]
+
+    @property
+    def feature_level(self) -> int:
+        return self.rules.level
 
     @property
     def within_entry(self) -> bool:

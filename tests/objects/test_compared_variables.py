@@ -13,7 +13,6 @@ from opened_nodes import OpenedNodes
 from restarts import LARGE, Machine, bank_class, in_class, in_module
 
 import geraft
-from geraft.common.versions import HASHED_VARIABLES_LEVEL
 from geraft.core.entries import StateHash
 from geraft.errors import ClassEdited, CommandFailed
 from geraft.runtime.extension import extension_of
@@ -40,7 +39,7 @@ class Process(batched_app.Process):
 
     def __init__(self, *edits: Edit, snapshot: bytes | None = None) -> None:
         super().__init__(*edits, snapshot=snapshot)
-        self.app.feature_level_raised(HASHED_VARIABLES_LEVEL)
+        self.app.feature_level_raised(7)
 
 
 def hash_of(process: batched_app.Process) -> StateHash:
@@ -81,11 +80,11 @@ def test_variable_that_cannot_be_encoded_leaves_the_attributes_compared() -> Non
 
 def test_rule_18_hash_changes_with_the_level_and_with_nothing_else() -> None:
     edits = with_variable("[]", "v.append(account); assert account != 'fail'")
-    cluster = MemoryCluster(bank_class(*edits), feature_level=HASHED_VARIABLES_LEVEL - 1)
+    cluster = MemoryCluster(bank_class(*edits), feature_level=6)
     bank, make_hash = cluster.object(), extension_of(cluster.app)._checks.default_hash
     bank.close("a")
     assert make_hash() == hash_of(Process()).hash
-    cluster.app.feature_level_raised(HASHED_VARIABLES_LEVEL)
+    cluster.app.feature_level_raised(7)
     expected = hash_of(Process(*edits).close("a")).hash
     assert make_hash() == expected != hash_of(Process()).hash
     with pytest.raises(CommandFailed):  # its undo begins with a copy of the lower level

@@ -15,7 +15,6 @@ import geraft
 from geraft.replicated.query_time import last_entry_age
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.structures import Structures
-from geraft.structures.base.state import DATE_AGES_LEVEL
 from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
 from geraft.testing.memory import BEGAN_AT, MemoryCluster
@@ -32,7 +31,7 @@ class Codes(Structures):
 class Site(MemoryCluster[Codes]):
     """A cluster whose cache has the item "a" for 12 seconds."""
 
-    def __init__(self, level: int = DATE_AGES_LEVEL) -> None:
+    def __init__(self, level: int = 6) -> None:
         super().__init__(Codes, feature_level=level)
         self.ahead_seconds = 0.0
         self.wall_clock = lambda: BEGAN_AT + self.seconds + self.ahead_seconds
@@ -52,7 +51,7 @@ def test_item_ages_by_the_sum_of_outages_and_log_time() -> None:
     site.codes.set("b", 2, ttl_seconds=12)
     site.pass_time(2)
     site.app.restore(site.app.snapshot())
-    site.app.feature_level_raised(DATE_AGES_LEVEL)
+    site.app.feature_level_raised(6)
     site.skip(4)
     assert (site.codes.ttl_seconds("a"), site.codes.ttl_seconds("b"), site.app.next_deadline()) == (1, 6, 3)
     site.pass_time(1)
@@ -64,7 +63,7 @@ def test_rule_15_jump_of_the_date_removes_no_result_of_a_task() -> None:
     results = site.store.cache("django task results default")
     results.set("a", "failed", ttl_seconds=12)
     site.app.restore(site.app.snapshot())
-    site.app.feature_level_raised(DATE_AGES_LEVEL)
+    site.app.feature_level_raised(6)
     site.skip(DAY_SECONDS)
     after_a_pause = copy_context()
     after_a_pause.run(last_entry_age.set, (site.app.context.time, DAY_SECONDS))
@@ -106,9 +105,9 @@ def test_jitter_of_the_date_does_not_add_up() -> None:
 
 
 def test_item_of_a_lower_level_ages_by_the_date_once_the_level_has_risen() -> None:
-    site = Site(DATE_AGES_LEVEL - 1)
+    site = Site(5)
     site.skip(DAY_SECONDS)
-    site.app.feature_level_raised(DATE_AGES_LEVEL)
+    site.app.feature_level_raised(6)
     site.skip(0)
     assert site.codes.ttl_seconds("a") == 12
     site.skip(12)

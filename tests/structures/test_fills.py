@@ -168,7 +168,7 @@ def test_undo_keeps_earlier_deletions_and_drops_its_own() -> None:
 def test_buckets_are_stable_and_bounded() -> None:
     assert (bucket_of_key("c", "ä"), bucket_of_cache("c")) == (1165, 4975)
     state = Structures()
-    state.context.feature_level = 6
+    state.context.follow_level(6)
     state.cache_delete("c", [1, None, *map(str, range(20_000))])
     assert 0 < len(state._geraft_last_deletions or ()) <= KEY_BUCKETS + CACHE_BUCKETS
 

@@ -19,7 +19,7 @@ from geraft.errors import CommandFailed
 from geraft.objects.values import pack, unpack
 from geraft.structures import Structures
 from geraft.structures.base import copies, large_values
-from geraft.structures.base.large_values import LARGE_ITEMS, LARGE_VALUES_LEVEL
+from geraft.structures.base.large_values import LARGE_ITEMS
 from geraft.testing.memory import MemoryCluster
 
 
@@ -120,7 +120,7 @@ def test_drawn_commands_have_the_same_effect_as_at_the_level_before(
 ) -> None:
     monkeypatch.setattr(large_values, "LARGE_ITEMS", 2)
     caplog.set_level(logging.ERROR)  # many commands fail
-    clusters = [MemoryCluster(Shop, feature_level=level) for level in (LARGE_VALUES_LEVEL - 1, LARGE_VALUES_LEVEL)]
+    clusters = [MemoryCluster(Shop, feature_level=level) for level in (3, 4)]
     for seed in range(1000):
         effects = []
         for cluster in clusters:

@@ -49,7 +49,7 @@ def test_readiness_is_that_of_a_node() -> None:
 class Levels(geraft.ReplicatedObject):
     @geraft.command
     def level(self) -> int:
-        return self.context.feature_level
+        return self.context.rules.level
 
 
 def test_test_doubles_run_at_the_newest_feature_level() -> None:

@@ -253,7 +253,7 @@ class StateCopier:
             return None
         context = encode_context(live.state, live.name)
         copying = GradualCopy(
-            snapshot, context, live.copy_variables(), live.context.feature_level, self._undo.since_bytes
+            snapshot, context, live.copy_variables(), live.context.rules.level, self._undo.since_bytes
         )
         self._copying = ref(copying)
         self._undo.begin_gradual_copy()

@@ -141,7 +141,7 @@ class Dispatcher:
                 self._omitted.check(index, request, context.omitted)
         is_plain = False
         is_fit = False
-        checks_arguments = self._has_argument_checks and context.feature_level > 1
+        checks_arguments = self._has_argument_checks and context.rules.bounded_calls
         size_bytes = len(request)
         if size_bytes <= CONTAINERS_MAX:
             try:  # most calls have plain arguments only, and are decoded in half the time
@@ -158,7 +158,7 @@ class Dispatcher:
         if not is_plain:
             try:
                 check_lengths(request)
-                reader = BoundedReader() if context.feature_level > 1 else None
+                reader = BoundedReader() if context.rules.bounded_calls else None
                 call = read_call(request, reader.unpack) if reader else read_call(request)
                 batch = self._read_batch(call, reader) if call[0] == BATCH else None
                 if batch is None:
@@ -221,14 +221,14 @@ class Dispatcher:
             if method in self._user_commands:
                 self._last.command_index = self._last.begun_index
             try:
-                if live.context.feature_level > 1:
+                if live.context.rules.bounded_calls:
                     if live.context.work > WORK_MAX:
                         raise Refused("the calls made at once before this one took too long: make fewer at a time")
                     live.state._geraft_check(method, call[1:])
                 if method.version > 1:
                     live.context.note_version(method.name, method.version)
                 result = method.run(*call)
-                is_result_kept = room > 0 or live.context.feature_level < 2 or result is None
+                is_result_kept = room > 0 or not live.context.rules.bounded_calls or result is None
                 if is_result_kept:
                     answers.append(pack_result(method, result))
                     room -= len(answers[-1])
@@ -281,7 +281,7 @@ class Dispatcher:
 
     def _check_methods(self, asked: list[Any]) -> bytes:
         """Answer the query CHECK_METHODS. Each item of `asked` is a method's identifier, or CLUSTER_LEVEL."""
-        level = self._live.context.feature_level
+        level = self._live.context.rules.level
         answers = [level if one == CLUSTER_LEVEL else self._methods.why_not_callable(one, level) for one in asked]
         return pack_value(answers)
 

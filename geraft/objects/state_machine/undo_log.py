@@ -111,7 +111,7 @@ class UndoLog:
         """
         self._copy = copy
         self._variables = variables
-        self._copy_level = self._live.context.feature_level
+        self._copy_level = self._live.context.rules.level
         self._older = []
         self._since = []
         if is_scheduled:
@@ -163,7 +163,7 @@ class UndoLog:
             live.reset()
         if live.variables and self._variables:
             live.variables.put_back(self._variables, live.state)
-        live.context.feature_level = self._copy_level
+        live.context.follow_level(self._copy_level)
         live.context.omitted = omitted
         try:
             for step in chain(self._older, self._since):
@@ -177,7 +177,7 @@ class UndoLog:
         """Apply a step again, and compare its outcome with the first one."""
         context = self._live.context
         if isinstance(done, int):
-            context.feature_level = done
+            context.follow_level(done)
             return
         outcome: Outcome = NO_RESULT
         try:

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from geraft.common.versions import HASHED_VARIABLES_LEVEL
 from geraft.errors import SnapshotFailed
 from geraft.objects.default_hash import add_variables, hash_attributes
 from geraft.objects.name_guard import NameGuard
@@ -144,7 +143,7 @@ class UserClassChecks:
             hash = hash_attributes(live.state, live.make, checksums)
             if hash is not None and live.is_plain:
                 self._check.note_digests(self._digests.of_checksums(checksums))
-            if hash is not None and of_variables and live.context.feature_level >= HASHED_VARIABLES_LEVEL:
+            if hash is not None and of_variables and live.context.rules.hashed_variables:
                 return add_variables(hash, of_variables)
             return hash
 

@@ -20,7 +20,7 @@ def has_level(store: ReplicatedObject, level: int) -> bool:
     """
     link = store._geraft_link_or_none()
     if link is None:
-        return not store.context._on_node or store.context.feature_level >= level
+        return not store.context._on_node or store.context.rules.level >= level
     known_level: int
     known_level, ask_at = link.kept.get("cluster level", (0, -math.inf))
     if known_level < level and monotonic() >= ask_at:

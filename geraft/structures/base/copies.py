@@ -12,13 +12,6 @@ from uuid import UUID
 from geraft.errors import ArgumentRefused
 from geraft.objects.values import Malformed, Unserializable, pack, unpack
 
-STRICT_LEVEL = 3
-"""The feature level that introduced these stricter rules for values:
-
-- A command of a subclass may store only values that a snapshot can hold.
-- The keys that such a command stores are copied, and the members of a Python set are added in sorted order.
-- A transaction with an invalid structure name is refused before its first change.
-"""
 IMMUTABLE = frozenset({type(None), bool, int, str, bytes, date, timedelta, UUID})
 """Types whose values need no copy.
 
@@ -38,8 +31,8 @@ def needs_copy(value: Any) -> bool:
 def copy_value(value: Any) -> Any:
     """Return a copy of the value.
 
-    A value that can't be serialised is returned unchanged, because commands may store such values at feature levels
-    below STRICT_LEVEL.
+    A value that can't be serialised is returned unchanged, because commands in logs of level 2 and below have stored
+    such values.
     """
     if type(value) is list and IMMUTABLE.issuperset(map(type, value)):
         return value.copy()

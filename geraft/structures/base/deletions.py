@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from zlib import crc32
 
-FILLS_LEVEL = 6
-"""The feature level from which deletions are recorded."""
 KEY_BUCKETS = 4096
 CACHE_BUCKETS = 1024
 """Whole caches have buckets of their own. Otherwise one key that is often deleted could stop all fills of a cache."""

@@ -1,9 +1,9 @@
 """Subclasses of list and dict that track which items of a large stored value a user's command has accessed. When the
 command ends, only these items have to be copied, and not the whole value.
 
-Python's containers do not report which items a command has reached, so value_sharing.py has to copy a whole value. From
-LARGE_VALUES_LEVEL on, a command gets a large list or dict as an object of a subclass that notes these items. It holds
-the same items as the stored container, which is updated from it at the end. Any method that is not known to leave
+Python's containers do not report which items a command has reached, so value_sharing.py has to copy a whole value. With
+the rule `lent_large_values`, a command gets a large list or dict as an object of a subclass that notes these items. It
+holds the same items as the stored container, which is updated from it at the end. Any method that is not known to leave
 the other items untouched marks all items as used. So the result equals a copy of the whole value.
 
 heapq and calls such as dict.update(value) bypass the methods. The two containers then differ, and the whole value is
@@ -16,7 +16,6 @@ from collections.abc import Callable
 from typing import Any
 from weakref import ref
 
-LARGE_VALUES_LEVEL = 4
 LARGE_ITEMS = 256
 """Minimum length of a large list or dict. It is part of the feature level, because type() shows the subclass."""
 DEPTH_MAX = 2

@@ -18,6 +18,7 @@ from functools import wraps
 from inspect import getattr_static
 from typing import Any
 
+from geraft.common.level_rules import RULES
 from geraft.errors import ArgumentRefused, Refused
 from geraft.objects.methods import Method
 from geraft.structures.base.copies import IMMUTABLE, copy_argument, copy_value
@@ -97,7 +98,7 @@ def _as_own_command(run: Callable[..., Any], *, is_entry: bool = True) -> Callab
             return run(state, *args, **kwargs)
         if state._geraft_initial_attributes is None and is_entry:
             state._geraft_initial_attributes = frozenset(vars(state))
-        sharing = ValueSharing(state, state.context.feature_level if is_entry else 1)
+        sharing = ValueSharing(state, state.context.rules if is_entry else RULES[1])
         state._geraft_loans, state._geraft_windows = sharing, {}
         try:
             try:

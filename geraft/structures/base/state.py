@@ -22,7 +22,7 @@ from geraft.replicated.state_hash import CHANGED_MAX, IncrementalStateHash, enco
 from geraft.rights import _ALL_KEYS_ON_TRIAL, Key
 from geraft.structures.base.argument_checks import check_arguments
 from geraft.structures.base.counted_commands import when_counted
-from geraft.structures.base.deletions import FILLS_LEVEL, bucket_of_cache, bucket_of_key
+from geraft.structures.base.deletions import bucket_of_cache, bucket_of_key
 from geraft.structures.base.hashes import (
     GradualStructuresHash,
     LargeStructure,
@@ -49,8 +49,6 @@ STALE_DEADLINES_MIN = 64
 
 The outdated entries must also be as numerous as the valid ones.
 """
-DATE_AGES_LEVEL = 6
-"""The feature level from which the items of caches also age by the date and time."""
 DATE_GAIN_SECONDS_MIN = 0.01
 """Smallest gain of the date and time on log time that makes items older. Smaller gains add up until they reach it."""
 DATE_LOSS_SECONDS_MIN = 1.0
@@ -225,13 +223,13 @@ class StructureState(ReplicatedObject):
     _geraft_has_own_commands: ClassVar[bool] = False
     """Whether a subclass defines commands or time_passed(). Only such code may change a stored value in place."""
     _geraft_date = 0.0
-    """Date and time of the last applied entry, in Unix time, from feature level 2 on."""
+    """Date and time of the last applied entry, in Unix time; 0 without the rule `date_may_go_back`."""
     _geraft_skipped_seconds = 0.0
     """Skipped time: the total time that has passed by the date and time but not by log time, as in an outage."""
     _geraft_date_lead_seconds: float | None = None
-    """Date and time minus log time, as far as skipped time accounts for it; None below DATE_AGES_LEVEL."""
+    """Date and time minus log time, as far as skipped time accounts for it; None without `caches_age_by_date`."""
     _geraft_deletion_count = 0
-    """The number of commands that have deleted from caches, from FILLS_LEVEL on."""
+    """The number of commands that have deleted from caches under the rule `cache_deletions_recorded`."""
     _geraft_last_deletions: dict[int, int] | None = None
     """For each bucket of deletions.py, _geraft_deletion_count after its last deletion; None before the first one."""
     _geraft_loans: ValueSharing | None = None
@@ -422,7 +420,7 @@ class StructureState(ReplicatedObject):
 
     def _geraft_record_deletion(self, name: str, keys: list[Any] | None = None) -> None:
         """Record the deletion of these keys, or of the whole cache, whether or not they exist."""
-        if self.context.feature_level < FILLS_LEVEL or type(name) is not str:
+        if not self.context.rules.cache_deletions_recorded or type(name) is not str:
             return
         if keys is None:
             buckets = [bucket_of_cache(name)]
@@ -536,15 +534,16 @@ class StructureState(ReplicatedObject):
         return found is not None and found.deadlines.get(what) == deadline and found.ages_by_date != (due is self._due)
 
     def time_passed(self) -> None:
-        if self.context.feature_level > 1:
+        rules = self.context.rules
+        if rules.date_may_go_back:
             date, self._geraft_date = self._geraft_date, self.context.time.wall_seconds
-            if self._geraft_date < date or not date:  # time may have gone back with the first entry of this level
+            if self._geraft_date < date or not date:  # time may have gone back with the first entry under this rule
                 for name, found in list(self._held.items()):
                     if type(found).clock_set_back is not Structure.clock_set_back:
                         self._touch(name)
                         found.clock_set_back(self._geraft_date)
         now = self.context.elapsed_seconds
-        if self.context.feature_level >= DATE_AGES_LEVEL and self._geraft_date:
+        if rules.caches_age_by_date and self._geraft_date:
             self._geraft_count_skipped_time(self._geraft_date - now)
         for due, skipped_seconds in ((self._due, 0.0), (self._geraft_due_by_date, self._geraft_skipped_seconds)):
             while due and due[0][0] - skipped_seconds <= now:

@@ -18,9 +18,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from weakref import ref
 
+from geraft.common.level_rules import Rules
 from geraft.objects.methods import Method
-from geraft.structures.base.copies import STRICT_LEVEL, copy_argument, copy_value, needs_copy
-from geraft.structures.base.large_values import LARGE_VALUES_LEVEL, copy_used_parts, lend
+from geraft.structures.base.copies import copy_argument, copy_value, needs_copy
+from geraft.structures.base.large_values import copy_used_parts, lend
 
 BY_KEY = frozenset(
     {
@@ -44,13 +45,13 @@ class ValueSharing:
 
     state: the StructureState that holds the structures.
 
-    From STRICT_LEVEL on, call() and end() raise ArgumentRefused for keys and values that a snapshot could not hold.
+    With the rule `strict_values`, call() and end() raise ArgumentRefused for keys and values that no snapshot can hold.
     """
 
-    def __init__(self, state: Any, feature_level: int) -> None:
+    def __init__(self, state: Any, rules: Rules) -> None:
         self._state = state
-        self._is_strict = feature_level >= STRICT_LEVEL
-        self._tracks_large = feature_level >= LARGE_VALUES_LEVEL
+        self._is_strict = rules.strict_values
+        self._tracks_large = rules.lent_large_values
         self._keys: dict[tuple[str, Any], None] = {}
         """The (structure name, key) pair of each shared value in a dict or cache."""
         self._messages: list[tuple[str, range]] = []

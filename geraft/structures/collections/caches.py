@@ -37,12 +37,6 @@ whole cache."""
 TASK_RESULTS_PREFIX = "django task results "
 """The start of the names of the caches that hold the results of Django's tasks. These results can't be computed again,
 so no wall clock may end them. In the data of earlier releases, only the name distinguishes these caches."""
-MOVES_LEVEL = 3
-"""The feature level from which cache_page() counts an overwritten item as removed.
-
-An overwritten item moves to the end of the cache, so the items after it move forward, just as after a removal. All
-nodes must count in the same way, because a reader may get its next page from another node.
-"""
 
 
 @register_structure
@@ -240,7 +234,9 @@ class CacheCommands(StructureState):
     ) -> None:
         if key not in held.items:
             held.make_room(maxsize, cull_frequency)
-        elif self.context.feature_level >= MOVES_LEVEL:
+        elif self.context.rules.cache_counts_moves:
+            # An overwritten item moves to the end, so the items after it move forward, as after a removal. All nodes
+            # must count alike, because a reader may get its next page from another node.
             held.removed += 1
         held.put(key, value)
         held.set_ttl(self, name, key, seconds)
@@ -342,9 +338,7 @@ class CacheCommands(StructureState):
 
     @query
     def cache_page(self, name: str, position: int, removed_before: int) -> StructurePage:
-        """Return a page of keys with their values, like dict_page. Below MOVES_LEVEL, a concurrent write may make the
-        reader miss items.
-        """
+        """Return a page of keys with their values, like dict_page."""
         held = self._find(CacheState, name)
         if held is None:
             return 0, 0, []

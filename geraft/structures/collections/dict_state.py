@@ -11,7 +11,7 @@ from geraft.errors import Refused
 from geraft.objects.bounded import EQUAL_HASHES_MAX, check_keys
 from geraft.objects.methods import command, query
 from geraft.objects.values import pack, unpack
-from geraft.structures.base.copies import IMMUTABLE, STRICT_LEVEL
+from geraft.structures.base.copies import IMMUTABLE
 from geraft.structures.base.pages import StructurePage, make_page
 from geraft.structures.base.state import (
     Collection,
@@ -270,7 +270,7 @@ class DictCommands(StructureState):
         for name, _, value, seconds in changes:  # refuse invalid changes before the first one is applied
             self._find(DictState, name)
             check_seconds(seconds)
-            if value and self.context.feature_level >= STRICT_LEVEL:
+            if value and self.context.rules.strict_values:
                 check_name(name)
         for name, key, value, seconds in changes:
             if value:

@@ -145,7 +145,7 @@ class ListCommands(StructureState):
                 ordered = sorted(held.items, reverse=reverse)
             except TypeError:
                 raise wrong_kind("the items of the list can't be compared with each other") from None
-            if self.context.feature_level > 2 and _lacks_order(ordered[::-1] if reverse else ordered):
+            if self.context.rules.strict_sorting and _lacks_order(ordered[::-1] if reverse else ordered):
                 raise wrong_kind("the items of the list have no order, as with NaN or sets")
             self._changed(name)[:] = ordered
 

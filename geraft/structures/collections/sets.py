@@ -14,7 +14,6 @@ from uuid import UUID
 from geraft.errors import ArgumentRefused
 from geraft.objects.methods import command, query
 from geraft.objects.values import Unserializable, pack, parts_of
-from geraft.structures.base.copies import STRICT_LEVEL
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key
 from geraft.structures.base.pages import StructurePage, make_page, read_pages
 from geraft.structures.base.state import Collection, StructureState, last_key, register_structure
@@ -224,8 +223,8 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         """
         if not isinstance(values, set | frozenset) or self.store._geraft_link_or_none() is not None:
             return values
-        if self.store.context.feature_level < STRICT_LEVEL and all(map(_has_fixed_hash, values)):
-            return values  # as in the logs of earlier releases
+        if not self.store.context.rules.strict_values and all(map(_has_fixed_hash, values)):
+            return values  # logs of level 2 and below added the members in Python's order
         try:
             return sorted(values, key=pack)
         except Unserializable as error:

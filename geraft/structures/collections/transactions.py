@@ -9,7 +9,6 @@ from typing import Any
 from geraft.errors import Conflict, Refused
 from geraft.objects.methods import command
 from geraft.objects.values import Unserializable, pack, unpack
-from geraft.structures.base.copies import STRICT_LEVEL
 from geraft.structures.base.handle import call_store, checked_key, checked_ttl
 from geraft.structures.base.state import check_name, check_seconds
 from geraft.structures.collections.dict_state import DictChange, DictCommands, DictGuard
@@ -43,7 +42,7 @@ class TransactionCommands(DictCommands, QueueCommands):
             self._find(QueueState, name)
             check_priority(priority)
             check_seconds(delay_seconds)
-            if self.context.feature_level >= STRICT_LEVEL:
+            if self.context.rules.strict_values:
                 check_name(name)
         commands = type(self)  # `run` saves the copies that a call from Python makes
         if not commands.dicts_change.run(self, guards, changes):
@@ -75,7 +74,7 @@ class Transaction:
         """
         guards = [guard for one in self._dicts.values() for guard in one.guards()]
         changes = [change for one in self._dicts.values() for change in one.changes()]
-        if self._store._geraft_link_or_none() is not None:  # below STRICT_LEVEL the nodes would apply a part of it
+        if self._store._geraft_link_or_none() is not None:
             for name in [change[0] for change in changes if change[2]] + [put[0] for put in self._puts]:
                 check_name(name)
         return guards, changes, self._puts

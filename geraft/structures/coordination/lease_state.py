@@ -19,12 +19,6 @@ WAITING: ClaimStatus = [0]
 GONE: ClaimStatus = []
 BROKEN: ClaimStatus = [-1]
 """The claim will never be held."""
-EXTENDING_LEVEL = 3
-"""The feature level from which a renewal never shortens a lease.
-
-A claim that waits for a queue message has a short lease, and gets a longer lease together with the message. A renewal
-of the short lease may arrive after that, and must not shorten the longer one.
-"""
 
 
 class Leased(Structure):
@@ -71,7 +65,9 @@ class LeaseCommands(StructureState):
             status = GONE if held is None else held.claim_status(claim)
             if held is not None and status is not GONE and status is not BROKEN:
                 is_shorter = self.context.elapsed_seconds + seconds < held.deadlines.get(claim, 0.0)
-                if not is_shorter or self.context.feature_level < EXTENDING_LEVEL:
+                # A claim that waits for a queue message has a short lease, and gets a longer one with the message.
+                # A renewal of the short lease may arrive after that.
+                if not is_shorter or not self.context.rules.renewals_only_extend:
                     self._set_deadline(name, claim, seconds)
             statuses.append(status)
         return statuses

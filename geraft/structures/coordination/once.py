@@ -43,12 +43,6 @@ more than this.
 
 That happens when the clock is adjusted, when a slot is taken late, and after a long time without a leader.
 """
-SLOT_OFFSET_LEVEL = 4
-"""The feature level from which the offset of a slot is measured from the slot itself, and not from the wall clock.
-
-Below it, an overdue slot that is taken by a fast clock shares a range with the slots of that clock. All times between
-them then count as taken.
-"""
 SPANS_MAX = 20
 """Maximum length of OnceState.spans. Beyond it, the two earliest spans are merged."""
 JITTER_SECONDS = 0.05
@@ -107,12 +101,14 @@ class OnceState(Leased):
 
     def take(self, slot: float, context: Context) -> None:
         """Record a slot as taken."""
-        if context.feature_level < 2:
+        if not context.rules.date_may_go_back:
             self.last = max(self.last, slot)
             return
         if self.spans is None:
             self.spans = [[0.0, self.last]] if self.last else []
-        moment = slot if context.feature_level >= SLOT_OFFSET_LEVEL else context.time.wall_seconds
+        # Measured from the wall clock, as in logs of levels 2 and 3, an overdue slot that a fast clock takes shares a
+        # range with the slots of that clock. All times between them then count as taken.
+        moment = slot if context.rules.slot_offsets else context.time.wall_seconds
         ahead_seconds = moment - context.elapsed_seconds
         span = next((span for span in self.spans if span[1] == self.last), None)
         if span is None or slot < self.last or abs(ahead_seconds - self.ahead_seconds) > CLOCK_STEP_SECONDS:

@@ -32,11 +32,6 @@ WORK_SECONDS = 3600.0
 ASSIGNED_SECONDS = 10.0
 """Maximum duration of the first lease on a message that is assigned to a waiting caller. The lease is short because
 that caller may have died while it waited."""
-FAIR_LEVEL = 3
-"""The feature level from which waiting claims get messages in FIFO order.
-
-Also from this level on, a delivery does not count as an attempt if the caller itself ends its claim on the message.
-"""
 
 
 class Sizes(NamedTuple):
@@ -107,12 +102,12 @@ class QueueState(Leased):
         if claim in self.waiting:
             self.stop_waiting(claim)
         else:
-            self.give_back(state, name, claim, 0, "", counts=state.context.feature_level < FAIR_LEVEL)
+            self.give_back(state, name, claim, 0, "", counts=not state.context.rules.fair_queues)
 
     def make_ready(self, state: StructureState, name: str, number: int) -> None:
         """Assign the message to the claim that has waited longest, or mark the message as ready if no claim waits.
 
-        At feature levels below FAIR_LEVEL, the newest waiting claim gets the message.
+        In logs of level 2, the newest waiting claim gets the message.
 
         A message that was taken before is never assigned, because its last delivery may already have gone to a dead
         caller. Instead, all waiting claims are removed, and the callers that are still alive request a message again.
@@ -127,7 +122,7 @@ class QueueState(Leased):
                 self.waiting = {}
         elif self.waiting:
             line = list(self.waiting)
-            claim = line[0 if state.context.feature_level >= FAIR_LEVEL else -1]
+            claim = line[0 if state.context.rules.fair_queues else -1]
             seconds, attempts_max = self.waiting[claim]
             self.stop_waiting(claim)
             self.take(state, claim, attempts_max)
@@ -241,13 +236,13 @@ class QueueCommands(LeaseCommands):
         attempts_max: the maximum number of delivery attempts, 0 for no limit. After the last attempt, the message
         becomes a dead letter when it is given back or its lease ends.
         wait_seconds: how long the claim may wait if the queue is empty. The call then returns WAITING. The next message
-        is assigned to the claim, and queue_assigned() returns it. Ignored before feature level 2.
+        is assigned to the claim, and queue_assigned() returns it. Logs of level 1 ignore it.
         """
         check_claim(claim)
         check_seconds(seconds)
         check_seconds(wait_seconds)
         # The only attempt must not be lost by an assignment to a dead caller.
-        waits = wait_seconds > 0 and attempts_max != 1 and self.context.feature_level > 1
+        waits = wait_seconds > 0 and attempts_max != 1 and self.context.rules.waiting_takes
         held = self._find_or_add(QueueState, name) if waits else self._find(QueueState, name)
         if held is None:
             return []
