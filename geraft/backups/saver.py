@@ -26,15 +26,15 @@ from geraft.client.client import Client
 from geraft.errors import (
     AccessDenied,
     ConfigError,
-    FeatureLevelTooLow,
     FeedTaken,
     GeraftError,
+    NoLeader,
     NothingHappened,
     OutcomeUnknown,
     StorageError,
 )
 from geraft.feeds.items import FeedPage, FeedRequest
-from geraft.feeds.marks import BACKUP_FEED, BACKUP_LEVEL, ERROR_CHARACTERS_MAX
+from geraft.feeds.marks import BACKUP_FEED, ERROR_CHARACTERS_MAX
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_batch
 from geraft.security.at_rest import keys_in, seal
@@ -164,8 +164,8 @@ class Saver:
         """Take the feed over, and learn the history of the cluster."""
         self._client.wait_for_leader()
         status = self._client.status()
-        if status.feature_level < BACKUP_LEVEL or not status.identity:
-            raise FeatureLevelTooLow("it needs release 0.4.0 on all members, and no lower feature_level_max")
+        if not status.identity:
+            raise NoLeader("the cluster's first leader has not given it an identity yet")
         self._error = status.backup_error or ("" if status.backup_age_seconds else self._error_until_saved)
         mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, opens=True, error=self._error[:ERROR_CHARACTERS_MAX])
         self._client.ask_feed(FeedRequest(mark, of_node=False))

@@ -110,10 +110,6 @@ class FeedRequest(NamedTuple):
     whole: bool = False
 
 
-Ask = FeedRequest
-"""The earlier name of FeedRequest, which released plugins import."""
-
-
 class FeedPage(NamedTuple):
     """The answer to a FeedRequest.
 

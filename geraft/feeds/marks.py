@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from geraft.common.level_rules import Rules
 from geraft.errors import FeedTaken, GeraftError, Refused
 from geraft.pb import geraft_pb2 as pb
 
@@ -18,8 +19,6 @@ FEEDS_MAX = 1000
 BACKUP_FEED = "geraft-backup"
 """The name of the feed of the continuous backup."""
 ERROR_CHARACTERS_MAX = 500
-BACKUP_LEVEL = 4
-"""The feature level from which a mark keeps its time and its error."""
 
 
 class FeedMarks:
@@ -48,12 +47,11 @@ class FeedMarks:
         self._marks = {}
         self.changes += 1
 
-    def take(self, mark: pb.FeedMark, index_max: int | None = None, level: int = 0) -> pb.FeedMark | GeraftError:
+    def take(self, mark: pb.FeedMark, entry_index: int, rules: Rules) -> pb.FeedMark | GeraftError:
         """Apply the mark of a consumer; return the resulting mark, or the reason why it was refused.
 
-        index_max: the highest valid position, which is the last existing entry; None for no limit. A higher position
-        would skip entries that are yet to be written.
-        level: the cluster's feature level.
+        entry_index: the index of the entry with the mark, and so the highest valid position. A higher position would
+        skip entries that are yet to be written.
         """
         key = mark.name, mark.store_id
         known = self._marks.get(key)
@@ -65,16 +63,16 @@ class FeedMarks:
                 return Refused(f"there are {FEEDS_MAX} feeds, as many as may be: drop those that nobody reads any more")
             index = known.index if known is not None and not mark.anew else mark.index
         elif known is None:
-            # Nodes of all releases must give the same answer to an entry, so this text stays.
+            # This text is the answer to a log entry, so it never changes.
             return FeedTaken(f"the feed {mark.name!r} was dropped: open it again to begin anew")
         elif known.reader != mark.reader:
             return FeedTaken(f"another consumer has opened the feed {mark.name!r}, and goes on with it")
         else:
             index = max(known.index, mark.index)
-        if index_max is not None:
-            index = min(index, index_max)
+        if rules.feed_marks_within_log:
+            index = min(index, entry_index)
         taken = pb.FeedMark(name=mark.name, store_id=mark.store_id, reader=mark.reader, index=index)
-        if level >= BACKUP_LEVEL:
+        if rules.backup_marks:
             taken.wall_us, taken.error = mark.wall_us or (known.wall_us if known is not None else 0), mark.error
         self._marks[key] = taken
         return taken

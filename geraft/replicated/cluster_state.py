@@ -15,6 +15,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from geraft.common.level_rules import RULES
 from geraft.core.entries import EntryBatch, EntryKind, StateHash
 from geraft.core.membership import Birth
 from geraft.errors import GeraftError
@@ -125,7 +126,7 @@ class ClusterState:
         if _needs_level_1(record):
             self.feature_level = max(self.feature_level, 1)
         if record.HasField("feed"):
-            mark = self.feeds.take(record.feed, index if self.feature_level > 1 else None, self.feature_level)
+            mark = self.feeds.take(record.feed, index, RULES[self.feature_level])
             return mark if isinstance(mark, GeraftError) else SessionAnswer(index, mark.SerializeToString())
         if record.HasField("act"):
             if record.act.HasField("access"):

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import msgpack
 
 from geraft.app import DiskRaftApp, LogTime, MakeSnapshot
+from geraft.common.level_rules import RULES
 from geraft.common.logs import Logger
 from geraft.common.scratch_directory import ScratchDirectory
 from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
@@ -44,7 +45,7 @@ from geraft.sql.snapshots import (
     room_to_install,
 )
 from geraft.sql.statements import peek_keywords, read_statements
-from geraft.sql.writer import StatementWriter
+from geraft.sql.writer import FIRST_RULES, StatementWriter
 from geraft.storage.sqlite_file import WalGuard
 
 log = Logger(__name__)
@@ -198,10 +199,10 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
         return connection
 
     def _restore_records(self, records: Mapping[str, bytes]) -> None:
-        """Load the app's own records from the database. The feature level is 1 until feature_level_raised is called."""
+        """Load the app's own records from the database. FIRST_RULES apply until feature_level_raised is called."""
         self._time = LogTime(*msgpack.unpackb(records[TIME_RECORD])) if TIME_RECORD in records else LogTime()
         self._writer.longest_call_bytes = int(records.get(LONGEST_CALL_RECORD, 0))
-        self._writer.level = 1
+        self._writer.rules = FIRST_RULES
         self._omitted_before = set(records.get(OMITTED_RECORD, b"").decode().split())
 
     def close(self) -> None:
@@ -262,7 +263,7 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
     # Writes
 
     def feature_level_raised(self, level: int) -> None:
-        self._writer.level = level
+        self._writer.rules = RULES[level]
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         self._time = time
@@ -273,7 +274,7 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
         self._newest = entry_index, request
         leader, writer, time = self.leader_first, self._writer, self._time
         try:
-            if leader is None or writer.level < 2:
+            if leader is None or not writer.rules.bounded_sql:
                 return writer.execute(request, entry_index, time), MakeSnapshot.NONE
             return writer.execute_light(request, entry_index, time, leader), MakeSnapshot.NONE
         except CostlyCall as costly:

@@ -3,9 +3,9 @@
 WriteAuthorizer denies actions whose effect may differ between nodes. QueryAuthorizer denies actions that read outside
 this database or change the process.
 
-At feature level 1, writes are checked against denylists of names. From level 2 on, writes are checked against
-allowlists. Queries are always checked against allowlists. The error text of a refused write is the result of a log
-entry and must be the same on all nodes, so the texts of a released level never change.
+Writes and queries are checked against allowlists of names. Writes in logs of feature level 1, which lacks the rule
+bounded_sql, are checked only against denylists. The error text of a refused write is the result of a log entry and must
+be the same on all nodes, so the texts of a released level never change.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 import sqlite3
 
+from geraft.common.level_rules import Rules
 from geraft.sql.level_2 import LISTS_OF_TABLES, SCHEMA_TABLES, SCHEMA_VIEW, TABLES_VIEW, VIEWS
 from geraft.sql.schema_rules import ID_TRIGGER, OWN_IDS_ERROR, SchemaRules, module_of
 from geraft.sql.statements import DEFER_PRAGMA, INTERNAL_PREFIX, SCHEMA_PRAGMAS, STORED_PRAGMAS, code_of, keyword_of
@@ -120,13 +121,13 @@ class WriteAuthorizer:
     again.
     """
 
-    def __init__(self, connection: sqlite3.Connection, schema: SchemaRules) -> None:
+    def __init__(self, connection: sqlite3.Connection, schema: SchemaRules, rules: Rules) -> None:
         self._schema = schema
         self.refusal = ""
         """Why the last denied statement was denied."""
         self.creates_tables = False
         """Whether a statement has created tables. A write to a virtual table may also create tables."""
-        self.level = 1
+        self.rules = rules
         self._sql: str | None = None
         self._foreign_modules = foreign_modules(connection) | {"bytecode", "dbstat", "tables_used"}
 
@@ -145,7 +146,7 @@ class WriteAuthorizer:
         if self._sql is None:
             return sqlite3.SQLITE_OK
         reason = ""
-        if self.level > 1:
+        if self.rules.bounded_sql:
             by = (by or "").lower()
             if by in (SCHEMA_VIEW, TABLES_VIEW) or by.startswith(ID_TRIGGER):
                 return sqlite3.SQLITE_OK
@@ -199,7 +200,7 @@ class WriteAuthorizer:
     def _is_exempt(self, action: int, first: str, second: str, database: str) -> bool:
         """Return whether the action is allowed although the lists of names deny it. Such an action is harmless, or
         SQLite performs it internally."""
-        if self.level > 2:
+        if self.rules.native_sql:
             if action == sqlite3.SQLITE_READ and self._is_table_of_user(first.lower()):
                 return True
             if action == sqlite3.SQLITE_PRAGMA and first.lower() == DEFER_PRAGMA:
@@ -229,7 +230,7 @@ class WriteAuthorizer:
         return keyword_of(self._sql or "") in ("ALTER", "DROP")
 
     def _deny_unlisted(self, action: int, first: str, second: str, by: str) -> str:
-        """Reason to deny an action from feature level 2 on; "" if there is none. Names are in lower case."""
+        """Reason to deny an action under the rule bounded_sql; "" if there is none. Names are in lower case."""
         if self._only_sqlite_reads_schema:
             return ""
         if (
@@ -244,7 +245,7 @@ class WriteAuthorizer:
             return f"{first} can't be replicated: {DEPENDS_ON_NODE}"
         if action == sqlite3.SQLITE_READ and first.startswith(INTERNAL_PREFIX) and first not in VIEWS:
             return RESERVED_NAMES
-        if self.level == 2:
+        if self.rules.rewritten_sql:
             if action == sqlite3.SQLITE_READ and first in LISTS_OF_TABLES and (by or first not in SCHEMA_TABLES):
                 return f"{first} can only be read by a statement itself, and without arguments"
             return RESERVED_NAMES if action == sqlite3.SQLITE_PRAGMA and INTERNAL_PREFIX in second else ""

@@ -206,7 +206,7 @@ class Database(AppHandle):
         if statements[:1] != [DEFER_KEYS]:
             return self._write_script(script, statements)
         try:
-            return self._write_script(script, statements[1:])  # feature level 2 can't defer keys, and few rows need it
+            return self._write_script(script, statements[1:])  # deferring is slow, and few scripts need it
         except sqlite3.IntegrityError as error:
             if error.sqlite_errorcode != sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY:
                 raise

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from geraft.app import LogTime
+from geraft.common.level_rules import RULES, Rules
 from geraft.errors import Refused
 
 BLOB_BYTES_MAX = 1_000_000
@@ -46,13 +47,13 @@ class DeterministicFunctions:
         """A separate connection without replacements, on which SQLite's built-in functions can still be called."""
         self._index = 0
         self._time = LogTime()
-        self._level = 1
+        self._rules = RULES[-1]
         self._now = ""
         self._random: random.Random | None = None
 
-    def begin(self, entry_index: int, time: LogTime, level: int) -> None:
-        """Use this index, time and feature level from now on."""
-        self._index, self._time, self._level = entry_index, time, level
+    def begin(self, entry_index: int, time: LogTime, rules: Rules) -> None:
+        """Use the index, the time and the rules of this entry from now on."""
+        self._index, self._time, self._rules = entry_index, time, rules
         self._now = ""
         self._random = None
 
@@ -81,7 +82,7 @@ class DeterministicFunctions:
         return self.error
 
     def _describe_node(self, name: str, *arguments: Any) -> Any:
-        if self._level > 2:
+        if self._rules.native_sql:
             raise self._refuse(f"{name}() can't be replicated: its answer depends on the node")
         return call_function(self.built_in, name, arguments)
 

@@ -33,8 +33,8 @@ class Budget(NamedTuple):
 
 LIGHT_BUDGETS = tuple(Budget(16 * 1024 << 3 * n, 250_000 >> 3 * n) for n in range(5))
 """A call is light if it stays within one of these budgets. In each of them, value size times steps is about 4 GB."""
-LEVEL_3_BUDGETS = 3
-"""Number of LIGHT_BUDGETS that are used from feature level 3 on.
+NATIVE_BUDGETS = 3
+"""Number of LIGHT_BUDGETS that are used under the rule native_sql. Only logs of level 2 use all of them.
 
 The remaining budgets allow such long values that a single call of instr(), replace() or trim() may take hours.
 """

@@ -1,8 +1,8 @@
 """Limits for the data that one call may read, return and add, and for the memory of SQLite.
 
 The refusal of a write is the result of its log entry, so the limits for writes must be the same on every node. The
-limits apply to writes from feature level 2 on, and always to queries. Changing a limit for writes needs a new feature
-level.
+limits apply to queries, and to all writes except those in logs of feature level 1. Changing a limit for writes needs a
+new feature level.
 
 The memory limit differs between nodes. It never causes a refusal: a node that reaches this limit retries the entry.
 """
@@ -21,7 +21,7 @@ from geraft.sql.statements import BLANK
 MIB = 1024 * 1024
 
 VALUE_BYTES_MAX = 128 * MIB
-"""Size limit of all results of a call. On feature level 2, it also limits each value or row that a write reads or
+"""Size limit of all results of a call. In logs of level 2, it also limits each value or row that a write reads or
 creates.
 
 The limit rises to twice the size of the longest call so far, so that all stored values can be read and changed.
@@ -55,8 +55,8 @@ def apply_limits(connection: sqlite3.Connection, value_bytes_max: int) -> None:
 
 
 def lift_limits(connection: sqlite3.Connection) -> None:
-    """Restore SQLite's default limits. They apply to the node's internal statements, and to all statements at
-    feature level 1."""
+    """Restore SQLite's default limits. They apply to the node's internal statements, and to all statements in logs
+    of feature level 1."""
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, SQLITE_VALUE_BYTES_MAX)
     connection.setlimit(sqlite3.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, SQLITE_PATTERN_BYTES_MAX)
 

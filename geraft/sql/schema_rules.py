@@ -1,5 +1,5 @@
 """Rules that keep SQL writes from having different results on different nodes, or from crashing the nodes. This module
-has the rules that depend on the schema of the database. They hold from feature level 2 on.
+has the rules that depend on the schema of the database. They belong to the rule bounded_sql.
 
 SchemaRules enforces these for the writer:
 
@@ -7,7 +7,7 @@ SchemaRules enforces these for the writer:
 - Statements that write can't name shadow tables, in which search indexes and R-trees keep their rows. A trigger, index
   or foreign key that fails there crashes the process, and the entry would crash every node again after each restart.
 - Each entry runs with the statistics on disk, as the query planner chooses the order of rows by them.
-- From feature level 3 on, no index or generated column depends on the time (stored_times.py).
+- Under the rule native_sql, no index or generated column depends on the time (stored_times.py).
 
 This module never adds a trigger to a shadow table, because that would change how the index works, or crash the process.
 """
@@ -20,6 +20,7 @@ import string
 from contextlib import suppress
 from typing import Any
 
+from geraft.common.level_rules import RULES, Rules
 from geraft.errors import Refused
 from geraft.sql import counters
 from geraft.sql.functions import DeterministicFunctions
@@ -258,7 +259,7 @@ class SchemaRules:
         self._connection = connection
         self._functions = functions
         self._stored_times = StoredTimes(connection, functions, f"{ID_TRIGGER}_time")
-        self._level = 2
+        self._rules = RULES[-1]  # replaced by enable() before the first use
         self._is_current = False  # whether the fields below describe the present schema
         self._has_triggers = False
         self._schema_changed = False  # whether the running entry has changed the schema
@@ -318,7 +319,7 @@ class SchemaRules:
         lowered = sql.lower()
         names_statistics = "sqlite_stat" in lowered
         if (names_statistics or "sqlite_sequence" in lowered) and not is_read_only(sql):
-            code, names_id = (sql, _NAMES_ROW_ID) if self._level == 2 else (code_of(sql), _INSERTS_OWN_ROW_ID)
+            code, names_id = (sql, _NAMES_ROW_ID) if self._rules.rewritten_sql else (code_of(sql), _INSERTS_OWN_ROW_ID)
             if names_id.search(code):
                 raise Refused(OWN_IDS_ERROR)
             if keyword == "CREATE" and "sqlite_stat" in code.lower() and "trigger" in code.lower():
@@ -359,7 +360,12 @@ class SchemaRules:
             if new and (reference := _find_reference(self._connection, new)):
                 raise Refused(reference)
         builds_index = keyword in ("CREATE", "ALTER", "REINDEX")
-        if self._functions.used_now and builds_index and self._level > 2 and not _CREATES_TABLE.match(code_of(sql)):
+        if (
+            self._functions.used_now
+            and builds_index
+            and self._rules.native_sql
+            and not _CREATES_TABLE.match(code_of(sql))
+        ):
             raise use_of_now_error()
         if program.uses_virtual_table and not is_definition:
             for table, rows in self._count_beside_largest_id().items():
@@ -376,13 +382,13 @@ class SchemaRules:
         if self._schema_changed:
             self._is_current = False
 
-    def enable(self, level: int) -> None:
+    def enable(self, rules: Rules) -> None:
         """Follow the rules of this feature level, and read the schema again before the next entry."""
-        self._level = level
+        self._rules = rules
         self._is_current = False
 
     def disable(self) -> None:
-        """Stop enforcing the rules and drop all their triggers, because feature level 1 has none of these rules."""
+        """Stop enforcing the rules and drop all their triggers, because logs of feature level 1 have none."""
         self._is_current = False
         if self._has_triggers:
             self._has_triggers = False
@@ -408,7 +414,7 @@ class SchemaRules:
         self._has_triggers = True
         self._stored_times.drop_triggers()
         _create_id_triggers(self._connection, self._shadow_tables)
-        if self._level > 2:
+        if self._rules.native_sql:
             self._stored_times.create_triggers(schema)
         statistics = "SELECT 1 FROM main.sqlite_master WHERE name = 'sqlite_stat1'"
         if self._schema_changed and self._connection.execute(statistics).fetchone() is not None:

@@ -90,7 +90,7 @@ SCHEMA_PRAGMAS = frozenset(
 """PRAGMAs that describe the schema, with the same result on every node. Their argument in parentheses selects what
 to describe, and does not set a value."""
 DEFER_PRAGMA = "defer_foreign_keys"
-"""The PRAGMA that defers the check of foreign keys to the end of the call. Allowed from feature level 3 on."""
+"""The PRAGMA that defers the check of foreign keys to the end of the call. The rule native_sql allows it."""
 
 
 def keyword_of(sql: str) -> str:
@@ -122,8 +122,8 @@ def without_byte_order_marks(sql: str) -> str:
 
 
 def check_sqlite_reads_the_same(sql: str) -> None:
-    """Raise Refused for text that SQLite would parse differently from check_replicable. Used from feature level
-    2 on.
+    """Raise Refused for text that SQLite would parse differently from check_replicable. Used under the rule
+    bounded_sql.
     """
     if without_leading_comments(sql).startswith(";"):
         raise Refused("a statement can't begin with a semicolon")

@@ -1,4 +1,4 @@
-"""Keeps 'now' out of indexes and generated columns, as SQLite does. From feature level 3 on.
+"""Keeps 'now' out of indexes and generated columns, as SQLite does. This belongs to the rule native_sql.
 
 An index entry that was computed from 'now' can't be found later. SQLite's own time functions detect when an index calls
 them with 'now', but geraft's replacements (functions.py) can't. So once a statement has used 'now', each row that it

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from geraft.app import LogTime
+from geraft.common.level_rules import RULES, Rules
 from geraft.common.logs import Logger
 from geraft.errors import ArgumentRefused, Refused
 from geraft.replicated.costly_commands import Exhausted, LeaderFirst
@@ -24,9 +25,9 @@ from geraft.sql.light_calls import (
     CHECKS,
     CONFIRMED_PART,
     LEADER_MARGIN,
-    LEVEL_3_BUDGETS,
     LIGHT_BUDGETS,
     LIGHT_KEYWORDS,
+    NATIVE_BUDGETS,
     REFUSED_ANSWER,
     Budget,
     CostlyCall,
@@ -58,6 +59,9 @@ from geraft.sql.stored_times import has_index_on_now
 
 log = Logger(__name__)
 
+FIRST_RULES = RULES[1]
+"""The rules of a log up to its first entry that raises the feature level."""
+
 READ_SCHEMA = "SELECT 1 FROM main.sqlite_master LIMIT 0"
 """Makes SQLite read the schema into its memory, if it is not there."""
 
@@ -73,8 +77,8 @@ CHECKS_MAX = 1000
 """Maximum number of calls of the progress handler during one call.
 
 A call that takes CHECKS_MAX * STEPS_PER_CHECK steps (about a minute) is refused on every node. Otherwise an endless
-statement in the log would block all nodes permanently, even after a restart. At feature level 1, the limit applies to
-each statement of a call.
+statement in the log would block all nodes permanently, even after a restart. In logs of feature level 1, the limit
+applies to each statement of a call.
 """
 
 NODE_ERRORS = frozenset(
@@ -93,12 +97,12 @@ alike.
 
 
 class Entry(NamedTuple):
-    """A log entry with statements. level: the feature level by whose rules it is executed."""
+    """A log entry with statements. rules: the rules of the feature level at which the log holds it."""
 
     request: bytes
     entry_index: int
     time: LogTime
-    level: int
+    rules: Rules
 
 
 class _NearLimit(Exception):
@@ -120,8 +124,8 @@ class StatementWriter:
         self._path = path
         self._connect = connect
         self._functions = DeterministicFunctions()
-        self.level = 1
-        """Feature level that applies to the next entries."""
+        self.rules = FIRST_RULES
+        """The rules that apply to the next entries."""
         self.longest_call_bytes = 0
         self._budget: Budget | None = None  # the budget of the running call, if it has to be light
         self._deadline: Deadline | None = None  # the deadline of the running attempt
@@ -132,7 +136,7 @@ class StatementWriter:
         )  # violations of foreign keys before it deferred them
         self._reads_counters = False  # whether the running call may read last_insert_rowid() or changes()
         self._uncommitted: list[Entry] = []  # to execute again if the transaction is lost
-        self._checks = 0  # by the progress handler in the running call; on feature level 1 in the running statement
+        self._checks = 0  # by the progress handler in the running call; without bounded_sql, in the running statement
         self._counts_exactly = False
         self._exact_runs = count()
         self.unknown_commands = UnknownCommandGuard(log)
@@ -147,16 +151,16 @@ class StatementWriter:
             raise
 
     def _take_over(self, connection: sqlite3.Connection) -> None:
-        """Configure a new connection for feature level 1, and write with it from now on."""
+        """Configure a new connection for FIRST_RULES, and write with it from now on."""
         self.connection = connection
         self._cursor = connection.cursor()
         """A cursor for the node's internal statements. It is reused because creating a cursor takes longer than
         running such a statement."""
         self._schema_rules = SchemaRules(connection, self._functions)
-        self._authorizer = WriteAuthorizer(connection, self._schema_rules)
+        self._authorizer = WriteAuthorizer(connection, self._schema_rules, FIRST_RULES)
         self._growth = GrowthLimit(connection)
-        self._configured_level = 1  # 0 if unknown
-        self._has_text_functions = False  # the replacements of feature level 2
+        self._configured_rules: Rules | None = FIRST_RULES  # None if unknown
+        self._has_text_functions = False  # the replacements of level_2.py
         self._value_bytes_max = 0
         """The present size limit of values on the connection; 0 if SQLite's default applies."""
         self._data_version = 0  # changes when another connection writes
@@ -169,17 +173,18 @@ class StatementWriter:
         connection.set_progress_handler(self._check_steps, STEPS_PER_CHECK)
 
     def _begin_entry(self, request: bytes, entry_index: int, time: LogTime) -> Entry:
-        if self._has_text_functions and self.level != 2:  # only a new connection has the built-in functions again
+        if self._has_text_functions and not self.rules.rewritten_sql:
+            # Only a new connection has the built-in functions again.
             old, connection = self.connection, self._connect()
             self._schema_rules.close()
             self._take_over(connection)
             old.close()
         self.ensure_transaction()
-        return Entry(request, entry_index, time, self.level)
+        return Entry(request, entry_index, time, self.rules)
 
     @property
     def longest_call_bytes(self) -> int:
-        """Size of the longest call since feature level 2, the same on every node."""
+        """Size of the longest call under the rule bounded_sql, the same on every node."""
         return self._longest_call_bytes
 
     @longest_call_bytes.setter
@@ -199,11 +204,11 @@ class StatementWriter:
     def execute_light(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
         """Execute the statements like execute(), but only within the budgets for light calls (light_calls.py).
 
-        Raises CostlyCall if the statements exceed these budgets. Used from feature level 2 on.
+        Raises CostlyCall if the statements exceed these budgets. Used under the rule bounded_sql.
         """
         entry = self._begin_entry(request, entry_index, time)
         as_leader = leader if leader.leads else None
-        for budget in LIGHT_BUDGETS if entry.level == 2 else LIGHT_BUDGETS[:LEVEL_3_BUDGETS]:
+        for budget in LIGHT_BUDGETS if entry.rules.rewritten_sql else LIGHT_BUDGETS[:NATIVE_BUDGETS]:
             try:
                 return self._record(entry, *self._apply(entry, budget, as_leader))
             except OverBudget as over:
@@ -211,8 +216,8 @@ class StatementWriter:
                     break  # the budgets for longer values have fewer steps
                 self.ensure_transaction()  # SQLite rolls it back after some errors
             except TrialEnded:
-                # Members of release 0.2.0 count more steps for virtual tables, so they may need a verdict.
-                needs_verdict = entry.level == 2 or self._is_near_budget
+                # Logs of level 2 may hold a verdict on this call, because 0.2.0 counted more steps for virtual tables.
+                needs_verdict = entry.rules.rewritten_sql or self._is_near_budget
                 self.ensure_transaction()
                 return self._record(entry, *self._apply(entry, None, as_leader if needs_verdict else None))
         raise CostlyCall(as_leader is not None)
@@ -276,7 +281,7 @@ class StatementWriter:
         """Begin a transaction if none is open, and execute the entries since the last commit again."""
         if self.connection.in_transaction:
             return
-        self._configured_level = 0  # the rollback has undone the configuration since the last commit
+        self._configured_rules = None  # the rollback has undone the configuration since the last commit
         self._begin_transaction()
         try:
             for entry in self._uncommitted:
@@ -313,7 +318,7 @@ class StatementWriter:
         return self._growth.lift()
 
     def _roll_back(self) -> None:
-        self._configured_level = 0
+        self._configured_rules = None
         with contextlib.suppress(sqlite3.Error):
             self.connection.rollback()
 
@@ -326,7 +331,7 @@ class StatementWriter:
         budget: the limits for a light call. If the entry exceeds them, OverBudget is raised.
         leader: the object through which the leader logs its verdict on the entry; None on other nodes.
         """
-        request, index, time, level = entry
+        request, index, time, rules = entry
         try:
             sqlite, statements = unpack_statements(request)
         except MalformedStatements as error:
@@ -338,11 +343,11 @@ class StatementWriter:
             return pack_error(Refused(str(error))), False
         if sqlite != LOCAL_SQLITE_VERSION and sqlite and not self._other_sqlite_version:
             self._report_other_version(sqlite)
-        if level != self._configured_level:
-            self._configure(level)
-        self._functions.begin(index, time, level)
+        if rules is not self._configured_rules:
+            self._configure(rules)
+        self._functions.begin(index, time, rules)
         self._budget = budget
-        if level < 2:
+        if not rules.bounded_sql:
             return self._run_all(entry, statements)
         if self._schema_rules.is_outdated:
             self.lift_value_limit()  # the schema may have long texts
@@ -365,7 +370,7 @@ class StatementWriter:
         if budget is not None:
             value_bytes = budget.value_bytes
         else:
-            value_bytes = self._full_value_bytes if level == 2 else limits.SQLITE_VALUE_BYTES_MAX
+            value_bytes = self._full_value_bytes if rules.rewritten_sql else limits.SQLITE_VALUE_BYTES_MAX
         if self._value_bytes_max != value_bytes:
             self._value_bytes_max = value_bytes
             limits.apply_limits(self.connection, value_bytes)
@@ -387,7 +392,7 @@ class StatementWriter:
         )
         try:
             execute(counters.RESET_LAST_ID)
-            bytes_left = self._full_value_bytes if entry.level > 1 else None
+            bytes_left = self._full_value_bytes if entry.rules.bounded_sql else None
             for statement in statements:
                 result = self._run(statement, bytes_left)
                 if bytes_left is not None and result.rows:
@@ -432,11 +437,11 @@ class StatementWriter:
         """Return the features that the statement uses, without affecting the counters or the count of steps."""
         checks, cursor = self._checks, self._cursor
         before = counters.read(cursor) if self._reads_counters else None
-        if before is not None and self._uses_virtual_table and self._authorizer.level > 2:
+        if before is not None and self._uses_virtual_table and self._authorizer.rules.native_sql:
             self._flush_virtual_tables()  # the id triggers would cause it in the statement, resetting the counters
         self._authorizer.begin(statement.sql)
         try:
-            sql = rewrite_schema_names(statement.sql) if self._authorizer.level == 2 else statement.sql
+            sql = rewrite_schema_names(statement.sql) if self._authorizer.rules.rewritten_sql else statement.sql
             program = self._schema_rules.program_of(sql, keyword, statement.parameters, statement.many)
         finally:
             self._authorizer.begin(None)
@@ -481,28 +486,28 @@ class StatementWriter:
             self._deadline.lift()
         return leader.accept(index)
 
-    def _configure(self, level: int) -> None:
-        """Configure the connection for a feature level."""
+    def _configure(self, rules: Rules) -> None:
+        """Configure the connection for the rules of a feature level."""
         connection = self.connection
         self.lift_value_limit()
         self._flush_virtual_tables()
-        if level == 2:
+        if rules.rewritten_sql:
             hide_internal_table(connection)
         else:
             show_internal_table(connection)
         # Entries that are executed again after the level has risen have succeeded, and so don't need these functions.
-        if level == self.level == 2 and not self._has_text_functions:
+        if rules.rewritten_sql and self.rules.rewritten_sql and not self._has_text_functions:
             self._has_text_functions = True
             LinearTextFunctions(connection, self._functions.built_in)
-        if level > 1:
-            self._schema_rules.enable(level)
+        if rules.bounded_sql:
+            self._schema_rules.enable(rules)
         else:
             self._schema_rules.disable()
             self._growth.lift()
             self._limit_steps(1, None, False)
-        self._authorizer.level = level
+        self._authorizer.rules = rules
         connection.set_authorizer(self._authorizer)  # discards prepared statements, which were authorized before
-        self._configured_level = level
+        self._configured_rules = rules
 
     def _limit_steps(self, statements: int, budget: Budget | None, is_leader: bool) -> None:
         """Set the interval of SQLite's progress handler, and the maximum number of its calls.
@@ -545,16 +550,16 @@ class StatementWriter:
         keyword = check_replicable(statement.sql)
         sql, parameters, many = statement = for_any_python(statement)
         authorizer, functions, connection = self._authorizer, self._functions, self.connection
-        level = authorizer.level
+        rules = authorizer.rules
         if keyword == "PRAGMA" and pragma_of(sql)[0] == DEFER_PRAGMA:
-            if level < 3:
+            if not rules.native_sql:
                 raise pragma_refusal(DEFER_PRAGMA)
             if not self._defers_keys:
                 self._missing_keys = self._find_missing_keys()
             self._defers_keys = True
         if self._budget is not None and keyword not in LIGHT_KEYWORDS:
             raise CostlyCall(is_certain=True)
-        if level > 1:
+        if rules.bounded_sql:
             self._schema_rules.check(sql, keyword)
             program = self._read_program(statement, keyword)
             if program.uses_printf and self._budget is not None:
@@ -564,7 +569,7 @@ class StatementWriter:
             self._checks = 0
         functions.begin_statement()
         authorizer.begin(sql)
-        if level == 2:
+        if rules.rewritten_sql:
             sql = rewrite_schema_names(sql)
         try:
             # A new text is prepared again, which resets SQLite's step counter. The comment stands in front, as SQLite
@@ -590,7 +595,9 @@ class StatementWriter:
             authorizer.begin(None)
         if keyword == "ANALYZE":
             self._delete_internal_statistics()
-        if level > 1 and (keyword not in LIGHT_KEYWORDS or authorizer.creates_tables or program.uses_virtual_table):
+        if rules.bounded_sql and (
+            keyword not in LIGHT_KEYWORDS or authorizer.creates_tables or program.uses_virtual_table
+        ):
             checks = self._checks
             self._schema_rules.check_result(sql, keyword, program, creates_tables=authorizer.creates_tables)
             authorizer.creates_tables = False
@@ -621,14 +628,14 @@ class StatementWriter:
 
         Raises _NearLimit if the call has to run again with an exact count.
         """
-        if self._authorizer.level < 2:
+        if not self._authorizer.rules.bounded_sql:
             return ""
         code = getattr(error, "sqlite_errorcode", None)
         if code == sqlite3.SQLITE_CONSTRAINT_TRIGGER and str(error) == LARGEST_ID_ERROR:
             return LARGEST_ID_ERROR
         if self._budget is not None and code in (sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_CORRUPT_VTAB):
             raise OverBudget(takes_many_steps=False) from error  # a search index may have lost a long value
-        if code == sqlite3.SQLITE_TOOBIG and self._authorizer.level == 2:
+        if code == sqlite3.SQLITE_TOOBIG and self._authorizer.rules.rewritten_sql:
             return limits.TOO_BIG
         if code == sqlite3.SQLITE_FULL:
             if not self._counts_exactly:
@@ -666,7 +673,7 @@ class StatementWriter:
         tables = "SELECT name FROM sqlite_schema WHERE name LIKE 'sqlite_stat_'"
         for (name,) in self.connection.execute(tables).fetchall():
             self.connection.execute(f"DELETE FROM {name} WHERE tbl = '{INTERNAL_PREFIX}'")
-        if self._authorizer.level > 1:
+        if self._authorizer.rules.bounded_sql:
             self.connection.execute(counters.RESET_CHANGES)
 
     def _undo_entry(self) -> None:

@@ -16,9 +16,10 @@ from geraft import ContinuousBackup
 from geraft.backups.location import BackupDirectory
 from geraft.cli import times
 from geraft.cli.times import TimestampParam, local_time, read_time
+from geraft.common.level_rules import RULES
 from geraft.doctor.faults import faults_in
 from geraft.errors import ConfigError
-from geraft.feeds.marks import BACKUP_FEED, BACKUP_LEVEL, FeedMarks
+from geraft.feeds.marks import BACKUP_FEED, FeedMarks
 from geraft.pb import geraft_pb2 as pb
 from geraft.sites import SiteSettings
 
@@ -185,11 +186,11 @@ def test_url_is_checked_and_its_password_stays_out_of_messages() -> None:
 
 
 def test_mark_keeps_time_and_error_only_from_their_feature_level_on() -> None:
-    """A member of 0.3.0 drops both fields, and all members must have the same state."""
-    for level, expected in ((BACKUP_LEVEL - 1, (0, "")), (BACKUP_LEVEL, (7, "away"))):
+    """Logs of level 3 drop both fields, and a replay must give the same state."""
+    for level, expected in ((3, (0, "")), (4, (7, "away"))):
         marks = FeedMarks()
-        marks.take(pb.FeedMark(name=BACKUP_FEED, reader=1, opens=True, wall_us=7), None, level)
-        marks.take(pb.FeedMark(name=BACKUP_FEED, reader=1, error="away"), None, level)
+        marks.take(pb.FeedMark(name=BACKUP_FEED, reader=1, opens=True, wall_us=7), 1, RULES[level])
+        marks.take(pb.FeedMark(name=BACKUP_FEED, reader=1, error="away"), 1, RULES[level])
         assert (marks.of_backup.wall_us, marks.of_backup.error) == expected
 
 

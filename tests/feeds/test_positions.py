@@ -9,11 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geraft import LogTime
+from geraft.common.level_rules import RULES
 from geraft.errors import FeedTaken, NoLeader, OutcomeUnknown
 from geraft.feeds import Compacted, Feed, FeedItem, feed
 from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
 from geraft.feeds.marks import FeedMarks
 from geraft.pb import geraft_pb2 as pb
+
+LAST_INDEX = 10**9
 
 
 class Cluster:
@@ -37,7 +40,7 @@ class Cluster:
             raise NoLeader("an election")
         mark = None
         if ask.mark is not None:
-            taken = self.marks.take(ask.mark)
+            taken = self.marks.take(ask.mark, LAST_INDEX, RULES[-1])
             if isinstance(taken, Exception):
                 raise taken
             mark = taken
@@ -125,18 +128,19 @@ def test_feed_notices_a_recovered_cluster() -> None:
 
 def test_feed_marks_survive_restarts_and_belong_to_their_cluster() -> None:
     marks = FeedMarks()
-    opened = marks.take(pb.FeedMark(name="a", reader=1, index=5, opens=True))
+    opened = marks.take(pb.FeedMark(name="a", reader=1, index=5, opens=True), LAST_INDEX, RULES[-1])
     assert isinstance(opened, pb.FeedMark) and opened.index == 5
-    assert isinstance(marks.take(pb.FeedMark(name="a", reader=2, index=9)), FeedTaken)
-    assert isinstance(marks.take(pb.FeedMark(name="b", reader=1, index=9)), FeedTaken)
-    marks.take(pb.FeedMark(name="a", reader=1, index=9))
-    marks.take(pb.FeedMark(name="a", reader=1, index=7))  # arrives late, and must not move the position back
-    marks.take(pb.FeedMark(name="a", store_id="s", reader=3, opens=True))
+    assert isinstance(marks.take(pb.FeedMark(name="a", reader=2, index=9), LAST_INDEX, RULES[-1]), FeedTaken)
+    assert isinstance(marks.take(pb.FeedMark(name="b", reader=1, index=9), LAST_INDEX, RULES[-1]), FeedTaken)
+    marks.take(pb.FeedMark(name="a", reader=1, index=9), LAST_INDEX, RULES[-1])
+    # This mark arrives late, and must not move the position back.
+    marks.take(pb.FeedMark(name="a", reader=1, index=7), LAST_INDEX, RULES[-1])
+    marks.take(pb.FeedMark(name="a", store_id="s", reader=3, opens=True), LAST_INDEX, RULES[-1])
     again = FeedMarks(marks.records)
     assert [(mark.store_id, mark.index) for mark in again.records] == [("", 9), ("s", 0)]
-    taken_over = again.take(pb.FeedMark(name="a", reader=4, index=1, opens=True))
+    taken_over = again.take(pb.FeedMark(name="a", reader=4, index=1, opens=True), LAST_INDEX, RULES[-1])
     assert isinstance(taken_over, pb.FeedMark) and taken_over.index == 9
-    reset = again.take(pb.FeedMark(name="a", reader=5, index=1, opens=True, anew=True))
+    reset = again.take(pb.FeedMark(name="a", reader=5, index=1, opens=True, anew=True), LAST_INDEX, RULES[-1])
     assert isinstance(reset, pb.FeedMark) and reset.index == 1
     again.clear()
     assert not again
