@@ -295,7 +295,7 @@ class SiteNames:
 
     def _identified_sites(self) -> Any:
         """Return the dict SITES, after this site has been looked up or recorded in it."""
-        from geraft.structures.base.repeated_writes import with_repeated_writes
+        from geraft.structures.base.handle import with_repeated_writes
 
         sites = with_repeated_writes(self.store).with_options(consistency="linearizable").dict(SITES)
         if not self._identity:

@@ -1,7 +1,5 @@
 """CacheReader: reads a site's cache from the copies in this process (kept_values.py) if they are current, and otherwise
 with a query to the cluster. The cluster's feature level decides which query is available.
-
-A running process of 0.5.0 may import this module, so it uses only names that 0.5.0 has, and new modules.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ class CacheReader:
         from geraft.node.sole_voter_reader import SoleVoterReader
 
         kind = type(store)
-        has_look_up = hasattr(kind, "_geraft_cache_look_up") and is_built_in(kind.cache_get.function)
+        has_look_up = is_built_in(kind.cache_get.function)
         self._link = link = store._geraft_link_or_none() if has_look_up else None
         self._has_plain_set = has_look_up and all(
             is_built_in(one.function) for one in (kind.cache_set, kind.cache_set_limited)

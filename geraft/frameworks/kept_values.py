@@ -1,8 +1,7 @@
 """KeptValues: in-process copies of the values that this process has read from a replicated cache, or has just set.
 While the node's read lease shows that they are current, a read needs no request to the node.
 
-docs/internals/hazards.md, rule 37, has the argument. A running process of 0.5.0 may import this module, but never uses
-it.
+docs/internals/hazards.md, rule 37, has the argument.
 """
 
 from __future__ import annotations

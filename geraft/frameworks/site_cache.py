@@ -15,7 +15,7 @@ from geraft.errors import CommandTooLarge, GeraftError
 from geraft.frameworks.cache_reader import CacheReader
 from geraft.security.signed_pickles import begin_of
 from geraft.structures import Cache, Structures
-from geraft.structures.base.repeated_writes import with_repeated_writes
+from geraft.structures.base.handle import with_repeated_writes
 
 log = Logger(__name__)
 
@@ -35,7 +35,7 @@ class SiteCache(Cache[Any]):
 
     With the consistency "lease", the process keeps the values that it has read (kept_values.py).
 
-    bytes_max: the limit in bytes, which the caller has checked.
+    bytes_max: the limit in bytes.
     limit_setting: the name of the framework's setting for maxsize, for the warning about a full cache.
     on_too_large: a function that gets the key of each value that is too large to be stored. It may raise the error.
     """
@@ -51,8 +51,7 @@ class SiteCache(Cache[Any]):
         limit_setting: str = "maxsize",
         on_too_large: Callable[[str, CommandTooLarge], None] = log_too_large,
     ) -> None:
-        super().__init__(with_repeated_writes(store), name, maxsize, cull_frequency=cull_frequency)
-        self.bytes_max = bytes_max  # a running process of 0.5.0 has a Cache without this argument
+        super().__init__(with_repeated_writes(store), name, maxsize, cull_frequency=cull_frequency, bytes_max=bytes_max)
         self._limit_setting = limit_setting
         self._on_too_large = on_too_large
         self._unchecked_items = 0

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Any
 
-import geraft.common.same_release  # noqa: F401
 from geraft.app import LogTime
 from geraft.common.logs import Logger
 from geraft.errors import ReadFailed, Refused

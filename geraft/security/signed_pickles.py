@@ -10,10 +10,22 @@ import pickle
 from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import sha256
+from io import BytesIO
 from typing import Any
 
 SIGNATURE_BYTES = 32
 KEY_CHARACTERS_MAX = 20
+PICKLED_MODULES = {
+    "geraft.runtime.measurements": "geraft.runtime.reports.measurements",
+    "geraft.runtime.status": "geraft.runtime.reports.status",
+    "geraft.structures.elections": "geraft.structures.coordination.elections",
+    "geraft.structures.flags": "geraft.structures.collections.flags",
+    "geraft.structures.lease_renewer": "geraft.structures.coordination.lease_renewer",
+    "geraft.structures.once": "geraft.structures.coordination.once",
+    "geraft.structures.queue_state": "geraft.structures.queueing.queue_state",
+    "geraft.structures.queues": "geraft.structures.queueing.queues",
+}
+"""The present path of each module that pickles of 0.8.0 and before name by another one, as they do for a Token."""
 
 
 class BadSignature(Exception):
@@ -50,7 +62,7 @@ class SignedPickles:
             signature, pickled = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
             for key in self._keys:
                 if hmac.compare_digest(signature, self._signature(place, pickled, key)):
-                    return pickle.loads(pickled)
+                    return _unpickle(pickled)
         raise BadSignature
 
     def _signature(self, place: str, pickled: bytes, key: bytes) -> bytes:
@@ -59,6 +71,20 @@ class SignedPickles:
         signer = _empty_signer(self._salt, place, key).copy()
         signer.update(pickled)
         return signer.digest()
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class(PICKLED_MODULES.get(module, module), name)
+
+
+def _unpickle(pickled: bytes) -> Any:
+    try:
+        return pickle.loads(pickled)  # much faster than an Unpickler with a method in Python
+    except ModuleNotFoundError as error:
+        if error.name not in PICKLED_MODULES:
+            raise
+    return _Unpickler(BytesIO(pickled)).load()
 
 
 @lru_cache(maxsize=1024)

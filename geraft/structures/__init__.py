@@ -76,9 +76,7 @@ __all__ = [
 
 if not TYPE_CHECKING:
     from geraft.common.lazy import lazy_exports
-    from geraft.common.moved_modules import keep_earlier_paths
 
-    keep_earlier_paths()
     __getattr__, __dir__ = lazy_exports(
         globals(),
         {

@@ -56,7 +56,6 @@ AGAIN_SECONDS = 5.0
 """Pause before the next attempt, after the file could not be written."""
 PRUNE_SECONDS = 60.0
 """Interval at which old commands are deleted."""
-MARK = b"\xc1db"  # unused here, but programs may import it, as earlier releases had this name
 
 _SCHEMA = (
     """CREATE TABLE IF NOT EXISTS commands (

@@ -66,8 +66,7 @@ class OtelTracer(tracing.Tracer):
             context=trace.set_span_in_context(NonRecordingSpan(parent)),
             kind=SpanKind.SERVER,
             start_time=int(began * 1e9),
-            # Release 0.2.0 used the longer name, and saved queries may have either.
-            attributes={"geraft.node": node.id, "geraft.node.raft_node": node.id, "geraft.index": index},
+            attributes={"geraft.node": node.id, "geraft.index": index},
         )
         span.end(int(ended * 1e9))
 

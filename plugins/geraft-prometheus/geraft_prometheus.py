@@ -500,6 +500,3 @@ def connect() -> None:
         _exporter.measures_from_start = True
         _port = MetricsPort(port, from_environment("GERAFT_PROMETHEUS_ADDRESS", str, "127.0.0.1", "an address"))
         _port.connect()
-
-
-Port = MetricsPort  # the name in earlier releases

@@ -16,7 +16,6 @@ copies           copies of values that share nothing mutable with the original
 value_sharing    the values that a command of a subclass shares with the structures until it ends
 large_values     large lists and dicts among these values, of which only the used items are copied
 handle           StructureHandle, the base class of all handles
-repeated_writes  selects exactly-once writes where the store supports them
 wrong_kind       how a WrongKind travels from the nodes to the caller
 pages            reading of large structures page by page
 views            keys(), items() and values() of dicts and sorted sets

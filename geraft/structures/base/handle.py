@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Generic, ParamSpec, TypeVar
 
 from geraft.errors import ArgumentRefused, Refused
-from geraft.objects.link import RemoteQuery
+from geraft.objects.link import RemoteQuery, is_node
+from geraft.objects.replicated import ReplicatedObject
 from geraft.structures.base.state import SECONDS_MAX, StructureState, describe_argument
 from geraft.structures.base.wrong_kind import decode_wrong_kind
 
@@ -57,6 +58,15 @@ def without_stale_reads[Store: StructureState](store: Store) -> Store:
     link = store._geraft_link_or_none()
     if link is not None and link.reads_stale:
         return store.with_options(consistency="linearizable")
+    return store
+
+
+def with_repeated_writes[Store: ReplicatedObject](store: Store) -> Store:
+    """Return the store with the option exactly_once, so that a write whose answer was lost can be sent again. A store
+    over a Client keeps the option of that client."""
+    link = store._geraft_link_or_none()
+    if link is not None and is_node(link._shared.cluster):
+        return store.with_options(exactly_once=True)
     return store
 
 

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.errors import NothingHappened
 from geraft.objects.registry import register_type
 from geraft.structures.collections.dict_state import DictCommands
@@ -102,6 +101,3 @@ class Flags:
     def all(self) -> dict[str, Flag]:
         """Return all flags by name, read from the cluster."""
         return self._dict.copy()
-
-
-keep_earlier_class_paths(__name__)

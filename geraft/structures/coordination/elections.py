@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.structures.base.handle import call_store
 from geraft.structures.coordination.claim_state import ClaimCommands
 from geraft.structures.coordination.claims import LEASE_SECONDS, ClaimHandle, deadline_after
@@ -136,6 +135,3 @@ class Party(_Named):
 
     def __len__(self) -> int:
         return len(call_store(self.store.claim_holders, self.kind, self.name))
-
-
-keep_earlier_class_paths(__name__)

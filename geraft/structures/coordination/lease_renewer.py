@@ -14,7 +14,6 @@ import gevent
 
 from geraft import signals
 from geraft.common.logs import Logger
-from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.common.time_limits import time_limits
 from geraft.errors import (
     AccessDenied,
@@ -464,6 +463,3 @@ def renewer_of(store: LeaseCommands) -> LeaseRenewer:
             if keeper is None or keeper.forks != fork_generation():
                 keeper = kept["keeper"] = LeaseRenewer(store)
     return keeper
-
-
-keep_earlier_class_paths(__name__)

@@ -12,7 +12,6 @@ from typing import Literal, NamedTuple
 
 from geraft.calls.timeouts import Deadline
 from geraft.common.logs import Logger
-from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.errors import NodeForked, NothingHappened, OutcomeUnknown, Refused
 from geraft.objects.context import Context
 from geraft.objects.methods import command, query
@@ -500,6 +499,3 @@ class Once(StructureHandle[OnceCommands]):
         sleeper = self._sleeper = Waiter()
         if not self._stopped:
             sleeper.wait(seconds)
-
-
-keep_earlier_class_paths(__name__)

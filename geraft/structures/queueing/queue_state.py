@@ -10,7 +10,6 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from geraft.common.logs import Logger
-from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.structures.base.pages import StructurePage, make_page
@@ -391,6 +390,3 @@ def check_priority(priority: float) -> None:
     """Raise Refused unless the priority is a comparable number. Call it before any change."""
     if type(priority) not in (int, float) or math.isnan(priority):
         raise Refused(f"a priority must be a number, not {describe_argument(priority)}")
-
-
-keep_earlier_class_paths(__name__)

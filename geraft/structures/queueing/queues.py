@@ -8,7 +8,6 @@ from queue import Empty, Full
 from types import TracebackType
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
-from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.errors import LeaseLost, NothingHappened, OutcomeUnknown
 from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds
 from geraft.structures.base.pages import read_pages
@@ -453,6 +452,3 @@ def _deadline(block: bool, timeout: float | None) -> float | None:
     if timeout is not None and timeout < 0:
         raise ValueError("'timeout' must be a non-negative number")
     return deadline_after(timeout)
-
-
-keep_earlier_class_paths(__name__)

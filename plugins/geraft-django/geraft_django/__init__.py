@@ -30,7 +30,6 @@ own_databases  the names of the site's databases, as defaults for its commands
 management     manage.py geraft, geraft_worker, geraft_import_media and geraft_export_media
 """
 
-import geraft.common.same_release as _same_release  # noqa: F401
 from geraft.threads.late_imports import late_import as _late_import
 from geraft_django import serving as _serving  # noqa: F401
 

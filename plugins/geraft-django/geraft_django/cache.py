@@ -7,19 +7,15 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from asgiref.sync import sync_to_async
-from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from geraft.common.lazy import lazy_exports
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
-from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_MAX
-from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.sites import read_setting
 from geraft_django import late
@@ -27,12 +23,6 @@ from geraft_django.during_tests import site_of_caches
 from geraft_django.fills import batching_locations, is_session_key
 from geraft_django.opened import OpenedSite, opened_site
 from geraft_django.patterns import KeyPattern, escaped
-
-if TYPE_CHECKING:
-    from geraft_django.late import SECONDS_MAX as SECONDS_MAX
-    from geraft_django.late import ViewLock as ViewLock
-else:
-    __getattr__, __dir__ = lazy_exports(globals(), late.NAMES_BY_MODULE)
 
 log = Logger(__name__)
 
@@ -486,21 +476,3 @@ def _seconds_left(cache: late.Cache[Any], made_key: str) -> float | None:
     if seconds is not None:
         return seconds
     return cache.ttl_seconds(made_key) if made_key in cache else 0.0  # the key may have been set between the queries
-
-
-def encode(place: str, value: Any) -> Any:
-    """Encode a value for storage. Raises the errors of pickle.
-
-    place: a text that names where the value is stored. The signature covers it, so the value is not valid anywhere
-    else.
-    """
-    return value if type(value) in NUMBERS else SignedPickles(SALT, [settings.SECRET_KEY]).dumps(place, value)
-
-
-def decode(place: str, data: Any) -> Any:
-    """Decode data from encode(), which must have been given the same `place`.
-
-    Raises BadSignature, before anything is unpickled, if the signature is not valid.
-    """
-    secret_keys = settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS
-    return data if type(data) in NUMBERS else SignedPickles(SALT, secret_keys).loads(place, data)

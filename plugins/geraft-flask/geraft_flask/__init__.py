@@ -14,7 +14,6 @@
 extension       Geraft, current_geraft
 settings        GERAFT_DIRECTORY and the others
 site_nodes      the node that the settings describe, with or without the extension
-proxies         the objects behind Flask's proxies
 own_writes      the cookie that lets visitors see their own writes
 answers         HTTP responses for errors of geraft
 databases       the site's node and requests, for SQLAlchemy and geraft.db
@@ -31,7 +30,6 @@ backend_checks  wrong options of these backends, and packages that are too old f
 from contextlib import suppress
 from importlib import import_module
 
-import geraft.common.same_release as _same_release  # noqa: F401
 from geraft_flask.extension import Geraft, current_geraft
 from geraft_flask.pages import pages
 

@@ -42,9 +42,9 @@ from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import NUMBERS
 from geraft.threads.native import monotonic
 from geraft_flask.backend_checks import check_name_and_store
-from geraft_flask.extension import object_of, own_name, secret_keys_of
+from geraft_flask.extension import object_of, own_name, without_proxy
 from geraft_flask.fills import batch_fills_of, batching_names
-from geraft_flask.proxies import without_proxy
+from geraft_flask.settings import secret_keys_of
 
 log = Logger(__name__)
 

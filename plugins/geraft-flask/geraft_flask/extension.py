@@ -22,9 +22,7 @@ from geraft_flask.backend_checks import check_flask_session
 from geraft_flask.commands import command_for
 from geraft_flask.databases import mark_requests
 from geraft_flask.own_writes import watch_visits
-from geraft_flask.proxies import without_proxy
-from geraft_flask.settings import read_settings
-from geraft_flask.settings import secret_keys_of as secret_keys_of
+from geraft_flask.settings import read_settings, secret_keys_of
 from geraft_flask.site_nodes import has_node, node_of
 
 if TYPE_CHECKING:
@@ -181,3 +179,8 @@ current_geraft = cast(Structures, LocalProxy(lambda: object_of(current_app)))
 """The object of the current site. Type checkers treat it as Structures; use Geraft.object to get the type of your own
 class.
 """
+
+
+def without_proxy[T](value: T) -> T:
+    """Return the present object of a proxy such as current_app or current_geraft; any other value unchanged."""
+    return cast(T, value._get_current_object()) if isinstance(value, LocalProxy) else value

@@ -22,8 +22,7 @@ from geraft.frameworks.site_cache import SiteCache, add_up
 from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import without_stale_reads
 from geraft_flask.backend_checks import check_name_and_store
-from geraft_flask.extension import object_of, own_name
-from geraft_flask.proxies import without_proxy
+from geraft_flask.extension import object_of, own_name, without_proxy
 
 try:
     from limits.storage.base import SlidingWindowCounterSupport, TimestampedSlidingWindow

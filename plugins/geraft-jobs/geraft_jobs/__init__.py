@@ -45,8 +45,10 @@ tasks_command  `geraft tasks`
 overview       finds the queues and the failed tasks of all kinds
 stores         finds the store that a setting names
 waiting        how callers wait for results
+stored_pickles lets Celery and APScheduler load the pickles of 0.8.0 and before
 """
 
+from geraft_jobs import stored_pickles as _stored_pickles  # noqa: F401
 from geraft_jobs.runs import Run, TaskCancelled, TaskFailed
 from geraft_jobs.tasks import Task, Tasks, immediately, task, use
 from geraft_jobs.time_limits import TimeLimitExceeded

@@ -26,13 +26,10 @@ from geraft.structures import Once, Queue, Structures, Worker
 from geraft.structures.base.state import SECONDS_MAX, check_seconds
 from geraft.structures.coordination.schedules import parse_schedule
 from geraft.structures.queueing.queue_state import check_priority
-from geraft.structures.queueing.task_support import traceback_of as traceback_of
 from geraft_jobs.places import place_of, store_at
-from geraft_jobs.records import DEATHS_MAX as DEATHS_MAX
 from geraft_jobs.records import FAILED_MAX, LEASE_SECONDS, NAME, RESULT_SECONDS, RESULTS_SUFFIX, Records, new_call
 from geraft_jobs.running import TaskContext, TaskWorker
-from geraft_jobs.runs import Run as Run
-from geraft_jobs.runs import TaskFailed as TaskFailed
+from geraft_jobs.runs import Run
 from geraft_jobs.stores import Given, store_of
 
 if TYPE_CHECKING:

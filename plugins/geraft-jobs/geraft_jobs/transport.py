@@ -334,7 +334,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self._acknowledge(message.delivery_tag)
             return callback(message)
 
-        self.connection.warn_of_unprefixed(queue)
         super().basic_consume(queue, no_ack, acknowledged if no_ack else callback, consumer_tag, **kwargs)
         self._consumers_changed()
 
@@ -444,7 +443,6 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         check_options(options, OPTIONS)
         self.name = name_of(options, NAME)
         self.seconds = float(client.connect_timeout or CONNECT_SECONDS)
-        self._unprefixed_name = name_of({**options, "global_keyprefix": ""}, NAME)
         self._lease_seconds, self._attempts_max, self._order = queue_settings(options)
         self._bell: Bell | None = None
         self._news = Event()
@@ -513,19 +511,6 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         self._groups_made += 1
         queues = [self.queue(name, self.store) for name in (sorted(names) if self._order == "sorted" else names)]
         return QueueGroup(queues, take_turns=self._order == "round_robin")
-
-    def warn_of_unprefixed(self, queue: str) -> None:
-        """Log a warning if messages wait in a queue of this name that lacks the global_keyprefix. Release 0.2.0
-        sends messages to such queues."""
-        if self._unprefixed_name != self.name and queue not in self.mailboxes.short_lived:
-            name = f"{self._unprefixed_name} queue {queue}"
-            if count := sum(self.limited_store.queue(name).sizes()[:3]):
-                log.warning(
-                    "%d messages are in %r, which lacks the global_keyprefix. If they belong to this application, run a"
-                    " worker without that option until they are done",
-                    count,
-                    name,
-                )
 
     # Delivery
 

@@ -33,7 +33,7 @@ def carry_out(name: str, how: str) -> str:
 
 
 if WAY == "later":
-    from geraft_jobs.tasks import TaskFailed, Tasks
+    from geraft_jobs import TaskFailed, Tasks
 
     tasks = Tasks(lease_seconds=LEASE_SECONDS)
     act = tasks.task(retries=2, name="act")(carry_out)

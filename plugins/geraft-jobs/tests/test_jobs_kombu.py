@@ -28,7 +28,7 @@ from kombu.exceptions import OperationalError
 import geraft
 from geraft.errors import AddressInUse, CommandTooLarge, ConfigError, NoLeader, OutcomeUnknown
 from geraft.security.secret import new_secret
-from geraft.structures import Structures
+from geraft.structures import Structures, Token
 from geraft.testing.cluster import wait_until
 
 pytestmark = pytest.mark.slow
@@ -446,13 +446,20 @@ def test_event_loop_delivers_one_message_in_each_round(
 # Settings -------------------------------------------------------------------------------------------------------------
 
 
-def test_global_keyprefix_keeps_applications_apart(
-    connect: Callable[..., Connection], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_global_keyprefix_keeps_applications_apart(connect: Callable[..., Connection]) -> None:
     for prefix in ("", "shop:", "blog:"):
         put(connect(global_keyprefix=prefix), prefix or "unprefixed")
     assert [one.payload for one in consume(connect(global_keyprefix="shop:"), 1)] == ["shop:"]
-    assert "1 messages are in 'kombu queue tasks', which lacks the global_keyprefix" in caplog.text
+
+
+def test_message_that_0_8_0_has_pickled_is_decoded(connect: Callable[..., Connection]) -> None:
+    pickled = (
+        b"\x80\x04\x955\x00\x00\x00\x00\x00\x00\x00\x8c\x1fgeraft.structures.lease_renewer\x94\x8c\x05Token"
+        b"\x94\x93\x94K\x01K\x07\x86\x94\x81\x94."
+    )
+    put(connect(), pickled, content_type="application/x-python-serialize", content_encoding="binary")
+    (message,) = consume(connect(), 1, accept=["pickle"])
+    assert (type(message.payload), message.payload) == (Token, (1, 7))
 
 
 @pytest.mark.parametrize(

@@ -62,7 +62,6 @@ def steps_of(spans: InMemorySpanExporter) -> dict[str, set[Any]]:
     found: dict[str, set[Any]] = {}
     for span in spans.get_finished_spans():
         if span.kind is SpanKind.SERVER:
-            assert span.attributes["geraft.node.raft_node"] == span.attributes["geraft.node"]
             found.setdefault(span.name, set()).add(span.attributes["geraft.node"])
     return found
 

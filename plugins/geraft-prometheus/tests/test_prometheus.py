@@ -259,7 +259,7 @@ def test_next_owner_of_the_node_takes_the_port_over(caplog: pytest.LogCaptureFix
     """A worker that takes the node over finds the port still held by its predecessor."""
     listen, metrics = free_addresses(2)
     host, number = metrics.split(":")
-    port = geraft_prometheus.Port(int(number), host)
+    port = geraft_prometheus.MetricsPort(int(number), host)
     port.connect()
     node = RaftNode(to_raft_app(KeyValueApp(), MemoryRepository()), MemoryStorage(), id="n1", bootstrap={"n1": listen})
     try:
