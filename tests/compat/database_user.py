@@ -1,4 +1,4 @@
-"""DatabaseUser: a node or a worker with databases, in the process of a test or in one of an earlier release.
+"""DatabaseUser: a node or a worker with databases, in the process of a test or in one of another release.
 
 As a program, this module reads calls of a DatabaseUser from stdin, and writes their results to stdout.
 """
@@ -14,21 +14,22 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import geraft
 import geraft.db
 from geraft.errors import GeraftError
+from geraft.storage.lease_file import LeaseFileReader
 from geraft.structures import Structures
 
 
 class DatabaseUser:
-    """Uses only names that 0.3.0 has. Its connections stay open until close()."""
+    """Uses only names that 0.8.0 has. Its connections stay open until close()."""
 
     def __init__(self) -> None:
         self.store: Any = None
-        self._start_error = ""
         self._stack = ExitStack()
-        self._connections: dict[tuple[str, str, str], Any] = {}
+        self._connections: dict[tuple[str, str], Any] = {}
         self._lease_readers: dict[str, Any] = {}
 
     def open(self, directory: Path, settings: dict[str, Any], **options: Any) -> None:
@@ -36,30 +37,20 @@ class DatabaseUser:
         opened = geraft.open(directory, Structures, id=directory.name, config=geraft.Config(**settings), **options)
         self.store = self._stack.enter_context(opened)
 
-    def try_to_open(self, directory: Path, settings: dict[str, Any]) -> str:
-        """Run the node of a directory. Return the error of its start; "" if there is none."""
-        self._start_error = ""
-        try:
-            self.open(directory, settings, role="own")
-        except GeraftError as error:
-            self._start_error = str(error)
-        return self._start_error
-
     def failure(self) -> str:
-        """Return the error that has prevented the start of the node or has stopped it; "" while it runs."""
+        """Return the error with which the node fails to report its status; "" while it runs."""
         try:
-            if not self._start_error:
-                self.store.node.status()
+            self.store.node.status()
         except GeraftError as error:
             return str(error)
-        return self._start_error
+        return ""
 
     def close(self) -> None:
         self._stack.close()
 
-    def execute(self, sql: str, name: str = "default", consistency: str = "linearizable", label: str = "") -> Any:
-        """Return the rows of a statement, or its error as text. label: selects one of several equal connections."""
-        key = name, consistency, label
+    def execute(self, sql: str, name: str = "default", consistency: str = "linearizable") -> Any:
+        """Return the rows of a statement, or its error as text."""
+        key = name, consistency
         if key not in self._connections:
             connection = geraft.db.connect(self.store, name, isolation_level=None, consistency=consistency)
             self._connections[key] = self._stack.enter_context(closing(connection))
@@ -69,15 +60,11 @@ class DatabaseUser:
             return f"{type(error).__name__}: {error}"
 
     def has_lease(self, path: str) -> bool:
-        """Return whether the lease file shows this process a lease. This method needs 0.5.0 or later."""
-        from geraft.storage.lease_file import LeaseFileReader
-
+        """Return whether the lease file shows this process a lease."""
         return self._lease_readers.setdefault(path, LeaseFileReader(path)).read() is not None
 
     def prolong_leases(self) -> None:
-        """Make read leases last an hour, and outlive their node as after kill -9. This method needs 0.5.0 or later."""
-        from unittest.mock import patch
-
+        """Make read leases last an hour, and outlive their node as after kill -9."""
         self._stack.enter_context(patch("geraft.core.read_leases.WAIT_SECONDS", 3600.0))
         self._stack.enter_context(patch("geraft.runtime.reads.lease_publisher.LeasePublisher.withdraw"))
 
