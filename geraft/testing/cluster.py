@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Self, TypeVar
+from typing import IO, Self
 
 import geraft
 from geraft.client import Client
@@ -38,8 +38,6 @@ from geraft.testing.links import Links
 from geraft.testing.namespaces import Namespaces
 from geraft.testing.ports import free_addresses as free_addresses
 from geraft.testing.ports import is_taken
-
-T = TypeVar("T")
 
 PATIENT = ("--set", "acceptable_pause_seconds=3")
 """Options of `geraft serve` that make the cluster tolerate short pauses of a node. Use them in tests that are not about
@@ -59,7 +57,7 @@ CLIENT_SECONDS = DefaultSeconds(10.0)
 """Default of timeout_seconds for the clients of a Cluster. The fixture patient_limits increases it."""
 
 
-def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = WAIT_SECONDS) -> T:
+def wait_until[T](what: str, condition: Callable[[], T], timeout_seconds: float = WAIT_SECONDS) -> T:
     """Block until condition() is true, and return its result. Raises AssertionError with `what` on timeout.
 
     A GeraftError raised by the condition counts as "not yet".
@@ -141,9 +139,6 @@ class NodeProcess:
     def read_log(self) -> str:
         """Return the whole log output so far."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
-
-    said = read_log
-    """An earlier name of the method read_log()."""
 
     def start(self) -> None:
         """Start the process and return at once."""

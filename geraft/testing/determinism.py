@@ -119,10 +119,6 @@ class DeterminismResult:
         return "\n".join([f"not deterministic: {tried}{note}", *lines])
 
 
-Outcome = DeterminismResult
-"""An earlier name of DeterminismResult."""
-
-
 def assert_deterministic(
     app_factory: AppFactory | str,
     commands: Iterable[bytes],

@@ -266,7 +266,3 @@ class _Run:
         app.commit({RECORD: b"%d" % last}, last)
         assert self._ask(app) == self._answers[last], f"{where}, and went on: the end is another one; see {disk}"
         return reached
-
-
-Survived = CrashCounts
-"""An earlier name of CrashCounts."""

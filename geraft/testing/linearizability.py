@@ -547,7 +547,3 @@ class Recorder:
 def _operation(call: OpenCall, returned: int | None) -> Operation:
     output = None if returned is None else call.output
     return Operation(client=call.client, called=call.called, returned=returned, input=call.input, output=output)
-
-
-Call = OpenCall
-"""An earlier name of OpenCall."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from geraft.common.versions import FEATURE_LEVEL
@@ -20,8 +20,6 @@ from geraft.errors import ArgumentRefused, ConfigError, GeraftError
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import CHECK_METHODS, read_call
 from geraft.objects.replicated import ReplicatedObject
-
-Object = TypeVar("Object", bound=ReplicatedObject)
 
 MADE_UP = 100
 """Minimum number of generated commands. An object with many command methods gets five calls of each method."""
@@ -58,7 +56,7 @@ class _Recorder:
         return self.app.process_read(request)
 
 
-def record(factory: Callable[[], Object], story: Callable[[Object], object]) -> Calls:
+def record[Object: ReplicatedObject](factory: Callable[[], Object], story: Callable[[Object], object]) -> Calls:
     """Call your function `story` with a replicated object that behaves as in a cluster. Return the method calls that
     `story` made on the object.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 import socket
-import sys
 from collections.abc import Iterator
 from itertools import cycle, islice
 
@@ -20,11 +19,9 @@ class _Claim:
 
     def __init__(self) -> None:
         for first in random.SystemRandom().sample(PORTS[::PORTS_OF_A_PROCESS], len(PORTS) // PORTS_OF_A_PROCESS):
-            self._sockets = [socket.socket(), socket.socket(socket.AF_UNIX)]
+            self._socket = socket.socket()
             try:
-                self._sockets[0].bind(("127.0.0.1", first))  # no other process can, until this one ends
-                if sys.platform == "linux":
-                    self._sockets[1].bind(f"\0geraft ports {first}")  # tests of earlier releases look for this name
+                self._socket.bind(("127.0.0.1", first))  # no other process can, until this one ends
                 break
             except OSError:
                 self.leave()
@@ -32,8 +29,7 @@ class _Claim:
         self.ports: Iterator[int] = cycle(range(first + 1, first + PORTS_OF_A_PROCESS))
 
     def leave(self) -> None:
-        for each in self._sockets:
-            each.close()
+        self._socket.close()
 
 
 _claims: list[_Claim] = []

@@ -799,7 +799,3 @@ def _shown(content: _WholeContent) -> str:
     state = content.state
     entries = content.entries
     return f"{len(entries)} entries after {state.base} up to {state.last_entry}, {state.ballot}, {state.identity}"
-
-
-Survived = PowerLossCounts
-"""An earlier name of PowerLossCounts."""

@@ -516,10 +516,6 @@ class ScenarioRunner:
         flags: dict[str, Any] = dict.fromkeys(known, True)
         self._step(id, ProcessHealth(**flags))
 
-    def do_circumstances(self, id: str, *known: str) -> None:
-        """circumstances ID [starved] [leader_works]: the earlier form of `health`, for scenarios that use it."""
-        self.do_health(id, *("needs_exclusive_lease" if one == "leader_works" else one for one in known))
-
     def do_quarantine(self, id: str) -> None:
         """quarantine ID: the server's app finds that its state differs from that of a majority."""
         self._step(id, AppStateDiverged(index=self._raft(id).last_applied))

@@ -18,7 +18,6 @@ FILES = (
     "Makefile",
     "README.md",
     "SECURITY.md",
-    "geraft_pytest.py",
 )
 SETTINGS = ("pyproject.toml", "setup.cfg", "setup.py")
 LEFT_BY_TOOLS = ("__pycache__", "*.pyc", "*.egg-info", "found", "data", ".*")

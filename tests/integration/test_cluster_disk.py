@@ -53,7 +53,7 @@ def test_full_disk_stops_only_its_own_node(cluster: Cluster, role: str) -> None:
 
         wait_until("the node with the full disk ends", ended, 60.0)
         assert cluster.nodes[full].wait_until_ended() == 1
-        last_words = cluster.nodes[full].said().strip().splitlines()[-1]
+        last_words = cluster.nodes[full].read_log().strip().splitlines()[-1]
         assert last_words.startswith("geraft: "), "the last line has the reason"
         assert "log.db" in last_words
         cluster.leader(other_than=full)
@@ -83,7 +83,7 @@ def test_follower_with_an_older_copy_of_its_store_is_detected_and_replaced(clust
             with contextlib.suppress(DidNotStart):  # it may end before it prints its first line
                 cluster.start(node)
             assert cluster.nodes[node].wait_until_ended() == 1
-            last_words = cluster.nodes[node].said().strip().splitlines()[-1]
+            last_words = cluster.nodes[node].read_log().strip().splitlines()[-1]
             assert "has lost data that it had acknowledged" in last_words and advice in last_words
         assert advice in cluster.status(leader).explanation
         assert [peer.voter for peer in cluster.status(leader).peers if peer.id == node] == [False]

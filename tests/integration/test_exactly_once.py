@@ -157,7 +157,7 @@ def test_rule_c1_each_write_is_applied_once_while_leaders_are_killed_and_all_res
         held = {name: count for name, count in counts(cluster, node).items() if name.startswith("killed/")}
         assert held == dict.fromkeys(tellers.done, 1), f"{node} applied {len(held)} of {len(tellers.done)}"
     assert all(cluster.status(node).snapshot_index > 0 for node in cluster.members)
-    assert any("installed snapshot" in node.said() for node in cluster.nodes.values()), "no snapshot was sent"
+    assert any("installed snapshot" in node.read_log() for node in cluster.nodes.values()), "no snapshot was sent"
     answers = list(tellers.done.values())
     assert len(set(answers)) == len(answers), "each write has an answer of its own"
 

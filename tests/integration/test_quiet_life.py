@@ -48,4 +48,4 @@ def test_normal_restarts_and_stops_log_no_warning(tmp_path: Path) -> None:
         for node in nodes[1:]:
             node.terminate()
         assert [node.wait_until_ended() for node in nodes] == [0, 0, 0]
-        assert [line for node in nodes for line in node.said().splitlines()] == []
+        assert [line for node in nodes for line in node.read_log().splitlines()] == []

@@ -59,7 +59,7 @@ def test_secret_is_rotated_by_two_rolling_restarts_under_writes(tmp_path: Path) 
             with pytest.raises(AccessDenied, match="the secrets differ"):
                 client.status(cluster.address("n1"))
         for node in cluster.nodes.values():
-            wait_until("the node logs the reason", lambda node=node: "the secrets differ" in node.said())  # type: ignore[misc]
+            wait_until("the node logs the reason", lambda node=node: "the secrets differ" in node.read_log())  # type: ignore[misc]
     for file in filter(Path.is_file, tmp_path.rglob("*")):
         assert OLD.encode() not in file.read_bytes() and NEW.encode() not in file.read_bytes()
 

@@ -157,7 +157,7 @@ def test_value_of_100_mb_is_replicated_and_survives_a_snapshot(tmp_path: Path, s
         assert_held("n1", "first")
         cluster.add("newcomer")
         cluster.wait_until_even()
-        assert "installed snapshot" in cluster.nodes["newcomer"].said()
+        assert "installed snapshot" in cluster.nodes["newcomer"].read_log()
         assert_held("newcomer", "first")
         client.apply(put("first", b""))  # 100 MB are enough to hold
         write_large("second")

@@ -74,11 +74,11 @@ def test_new_node_catches_up_by_a_snapshot_after_log_compaction(tmp_path: Path, 
             assert status.log_base_index >= 900, "the state came by a snapshot, not by log entries"
             assert values_on(cluster, "n3", "early") == written
             assert values_on(cluster, "n3", "late") == late
-            assert "installed snapshot" in cluster.nodes["n3"].said()
+            assert "installed snapshot" in cluster.nodes["n3"].read_log()
             cluster.add("n4")  # a node that is not in the bootstrap list
             cluster.wait_until_even()
             assert values_on(cluster, "n4", "early") == written
-            assert "installed snapshot" in cluster.nodes["n4"].said()
+            assert "installed snapshot" in cluster.nodes["n4"].read_log()
         finally:
             cluster.stop()
 
@@ -138,7 +138,7 @@ def test_damaged_snapshot_is_replaced_by_the_previous_one(tmp_path: Path) -> Non
         cluster.leader()
         wait_until_applied(cluster, "n1", 450)
         assert values_on(cluster, "n1", "kept") == written
-        assert "can't be read" in cluster.nodes["n1"].said()
+        assert "can't be read" in cluster.nodes["n1"].read_log()
         assert older in snapshot_files(cluster, "n1")
 
 
@@ -194,10 +194,10 @@ def test_snapshot_transfer_survives_kills_of_both_nodes_and_a_broken_stream(tmp_
                 leader = wait_until("some of it to be there", source_of_some)
                 cluster.links.reset("n3", leader)
                 cluster.links.reset(leader, "n3")
-                wait_until("the stream to break", lambda: "broke after" in cluster.nodes["n3"].said())
+                wait_until("the stream to break", lambda: "broke after" in cluster.nodes["n3"].read_log())
                 before = cluster.status("n3").fetched_bytes
                 wait_until("the transfer to continue", lambda: cluster.status("n3").fetched_bytes > before + (1 << 20))
-                said = cluster.nodes["n3"].said()
+                said = cluster.nodes["n3"].read_log()
                 assert said.count("fetching snapshot") == 1, "the transfer continued where it was interrupted"
                 cluster.restart("n3")
                 wait_until("some of it to be there again", lambda: cluster.status("n3").fetched_bytes > 1 << 20)

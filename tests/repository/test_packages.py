@@ -71,7 +71,7 @@ def test_wheel_contains_the_program_and_nothing_else(source: Path, tmp_path: Pat
         names = {name for name in opened.namelist() if ".dist-info/" not in name}
         (metadata,) = [opened.read(name).decode() for name in opened.namelist() if name.endswith("/METADATA")]
     ours = {f"geraft/{name}" for name in files_below(ROOT / "geraft") if "__pycache__" not in name}
-    assert names == ours | {"geraft_pytest.py"}
+    assert names == ours
 
     description = message_from_string(metadata)
     assert "MIT" in (description["License-Expression"] or description["License"])

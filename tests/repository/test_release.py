@@ -126,7 +126,7 @@ def test_a_plugin_that_has_changed_gets_a_version_of_its_own(release: ModuleType
     "place", [".", *sorted(f"plugins/{path.parent.name}" for path in ROOT.glob("plugins/*/setup.cfg"))]
 )
 def test_wheel_of_each_real_package_must_hold_all_its_tracked_modules(release: ModuleType, place: str) -> None:
-    """The names of all our modules and packages begin with "geraft", but geraft_pytest.py has no package of its own."""
+    """The names of all our modules and packages begin with "geraft"."""
     settings = ConfigParser(interpolation=None)
     settings.read(ROOT / place / "setup.cfg")
     package = settings["metadata"]["name"].replace("-", "_")

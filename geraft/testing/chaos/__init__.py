@@ -20,11 +20,6 @@ __all__ = [
     "ChaosSetting",
     "Fault",
     "Load",
-    "Outcome",
-    "Setting",
     "make_plan",
     "read_history",
 ]
-
-
-Outcome, Setting = ChaosOutcome, ChaosSetting  # the name in earlier releases
