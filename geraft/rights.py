@@ -160,7 +160,7 @@ def changed(rules: AccessRules | None, record: pb.AccessRule) -> AccessRules | R
     if record.dropped:
         known.pop(record.client, None)
     elif record.client not in known and len(known) >= RULES_MAX:
-        # Nodes of all releases must give the same answer to an entry, so this text stays.
+        # This text is the answer to a log entry, so it never changes.
         return Refused(f"there are {RULES_MAX} rules for clients, as many as may be: drop those that nobody needs")
     else:
         known[record.client] = decode_rule(record)

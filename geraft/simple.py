@@ -20,12 +20,8 @@ from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
 from geraft.replicated.simple_adapter import NodeUnknown, SimpleAdapter
 from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of
-from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
     CHUNK_BYTES,
-    MAGIC,
-    TRAILER,
-    UNSYNCED_BYTES_MAX,
     FileRepository,
     FsspecRepository,
     MemoryRepository,
@@ -33,18 +29,12 @@ from geraft.storage.snapshot_repositories import (
 )
 
 __all__ = [
-    "CHUNK_BYTES",
-    "MAGIC",
-    "TRAILER",
-    "UNSYNCED_BYTES_MAX",
     "FileRepository",
     "FsspecRepository",
     "MemoryRepository",
     "SimpleRaftApp",
     "SnapshotRepository",
     "TimedAppAdapter",
-    "file_system_at",
-    "is_local_file_system",
     "to_raft_app",
 ]
 

@@ -196,7 +196,7 @@ def readiness(
 
 def _known_cause(status: NodeStatus) -> str:
     """Return why the status alone rules readiness out, or "". A read would hold a worker during an outage."""
-    if not status.leader_id or status.apply_error or status.not_ready_reason:  # nodes before 0.3.0 give no reason
+    if status.not_ready_reason:
         return status.explanation or "the node is not ready"
     return next(complaints(status), "")
 

@@ -42,7 +42,7 @@ class ClusterSample:
 
 
 LEVELS = ("release", "log_version", "feature_level", "feature_level_supported", "feature_level_allowed")
-"""Fields that describe_cluster_level reads. Nodes of earlier releases leave some of them empty."""
+"""Fields that describe_cluster_level reads."""
 
 
 def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
@@ -67,7 +67,7 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
         state, explanation = "silent", "no member answers: " + "; ".join(node["error"] for node in now.nodes[:3])
     return {
         "cluster_id": next((node["cluster_id"] for node in answering), ""),
-        "app": next((node["app"] for node in answering if node["app"]), ""),  # missing in earlier releases
+        "app": next((node["app"] for node in answering), ""),
         "state": state,
         "explanation": "; ".join([explanation, *map(str, now.faults)]),
         "leader_id": leader["id"] if leader is not None else "",
@@ -75,7 +75,6 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
         "answering": len(answering),
         "slow": slow,
         "members": members,
-        # This key appears only with databases, as the API document of a released geraft-web does not list it.
         **({"databases": databases} if (databases := databases_of(now.nodes)) else {}),
     }
 
@@ -191,7 +190,7 @@ def _slow(members: Sequence[Figures], leader: dict[str, Any] | None) -> Iterator
     """Yield the id of each slow member, the cause (disk, answers or lag), and a description of it."""
 
     def slow(id: str, cause: str, description: str) -> Figures:
-        return {"id": id, "cause": cause, "sentence": description}  # the last key is part of the released HTTP API
+        return {"id": id, "cause": cause, "sentence": description}  # the last key is part of geraft-web's HTTP API
 
     latencies = (("disk", "a write to its disk takes", _disk_ms), ("answers", "it answers after", _answer_ms))
     answering = [member for member in members if member["role"] != "unreachable"]

@@ -41,7 +41,7 @@ def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterabl
     distinct: dict[tuple[object, ...], dict[str, Any]] = {}
     for address in sorted(nodes, key=lambda address: (address not in ids, address)):
         node = nodes[address]
-        run = node.get("run_id") or node.get("process_id")  # differs between copies of a directory
+        run = node.get("run_id")  # differs between copies of a directory
         distinct.setdefault((node.get("cluster_id", ""), node["id"] or address, run), node)
     return sorted(distinct.values(), key=lambda node: (node["id"], node["address"]))
 

@@ -50,11 +50,6 @@ class ClusterEvent(NamedTuple):
     kind: str
     message: str
 
-    @property
-    def sentence(self) -> str:
-        """Alias of `message`, which released versions of geraft-web use."""
-        return self.message
-
 
 class NumberedPicture(NamedTuple):
     """A cluster summary from picture_of(), with its sequence number."""
@@ -195,10 +190,6 @@ class Watcher:
         with self._changed:
             self._add(time.time(), kind, message)
 
-    def tell(self, kind: str, sentence: str) -> None:
-        """Call add_event. Released versions of geraft-web use this name."""
-        self.add_event(kind, sentence)
-
     def _add(self, at: float, kind: str, message: str) -> None:
         number = self.events[-1].number + 1 if self.events else 1
         self.events.append(ClusterEvent(number, at, kind, message))
@@ -249,7 +240,7 @@ class Watcher:
             try:
                 node["measured"] = client.measurements(address, self._answer_seconds)
             except GeraftError:
-                node["measured"] = None  # the node runs an earlier release, or has just stopped
+                node["measured"] = None  # the node has just stopped
         return node
 
     def _ask_readiness(self, address: str) -> dict[str, Any]:

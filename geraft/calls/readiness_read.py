@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from geraft.calls.requests import Consistency
 from geraft.common.time_limits import time_limits
-from geraft.errors import GeraftError, Rejected
+from geraft.errors import GeraftError
 from geraft.threads.native import monotonic
 from geraft.threads.single_flight import SingleFlight
 
@@ -30,8 +30,6 @@ def why_not_current(ask_index: AskIndex, deadline: float, *, has_details: bool =
         failure = "this node does not keep up with the leader: check its log, its disk, and the network with its MTU"
         ask_index(Consistency.REACHED, index, seconds_until(deadline))
     except GeraftError as error:
-        if type(error) is Rejected:
-            return ""  # a leader of the first release lacks this call, and its upgrade waits for its followers
         return f"{failure} ({error})" if has_details else failure
     return ""
 

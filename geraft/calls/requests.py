@@ -84,8 +84,7 @@ class Consistency(IntEnum):
     The read still asks the leader in these cases:
 
     - The node has no read lease. It needs about 0.3 seconds to get its first one, and stops renewing it after a minute
-      without such reads. After it has delayed writes, it gets none for 1 to 64 seconds. Below feature level 5, no
-      follower gets a read lease.
+      without such reads. After it has delayed writes, it gets none for 1 to 64 seconds.
     - A write that may change the result is in progress. Writes to other cache keys, other structures or other
       databases do not count.
     - More than 64 entries or 256 KiB wait to be applied on the node.

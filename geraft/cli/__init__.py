@@ -40,14 +40,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft.admin.command import LazyVerbGroup, SiteCall
-from geraft.common.moved_modules import keep_earlier_paths
 
 if TYPE_CHECKING:
     from geraft.admin.site_databases import SiteDatabases
     from geraft.sites import Site
     from geraft.web import SiteNames
-
-keep_earlier_paths()
 
 SECTIONS = {
     "Run a node": {

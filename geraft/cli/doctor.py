@@ -94,7 +94,6 @@ def doctor(
             click.echo(f"    {one_line(finding.advice)}")
     if as_json:
         records = [
-            # Released versions call the message "sentence", and scripts read that key.
             {"about": one.about, "sentence": one.message, "advice": one.advice, "serious": one.serious}
             for one in findings
         ]
@@ -171,6 +170,6 @@ def _ask_one(client: Client, node: dict[str, Any]) -> MemberReport:
         return MemberReport({"id": node["id"], "address": node["address"], "error": one_line(error)})
     try:
         unreached = client.unreached(node["address"])
-    except GeraftError:  # the node is busy, or of an earlier release
+    except GeraftError:  # the node is busy
         unreached = {}
     return MemberReport(node, settings, min(seconds), unreached)

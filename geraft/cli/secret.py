@@ -68,7 +68,7 @@ def _identity_in(directory: str) -> str:
         tls = None
     if (info := ask_node_of(storage, lambda client, _: client.cluster_info(), tls, WAIT_SECONDS)) is not None:
         return info.identity or (UNNAMED if info.term else "")
-    if read_identity(storage.path) is None:  # only releases without births have opened the store
+    if read_identity(storage.path) is None:  # a store of 0.2.0 or earlier, which holds no birth
         return UNNAMED
     with tempfile.TemporaryDirectory() as copy:  # opening a store locks it, writes to it, and may migrate it
         if path.is_dir():

@@ -58,8 +58,6 @@ class SeedRangeParam(ParamType[range]):
 )
 @click.option(
     "--quiescent",
-    "--resting",
-    "quiescent",
     is_flag=True,
     help="Simulate groups that become quiescent when idle, as in a process with many groups.",
 )

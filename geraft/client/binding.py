@@ -8,13 +8,13 @@ An address does not identify a cluster, because addresses are reused. A cluster 
 just a hash of the member list. So bindings compare births (core/membership.py). An *incarnation* of a cluster begins
 with its founding, a restore or a recovery, and has one birth.
 
-A server has no birth below feature level 4, and for a moment after its first election. Two random values then take its
-place:
+A server has no birth for a moment after its first election. The same holds after its first start on a directory of
+feature level 3 or below. Two random values then take its place:
 
-- The identity of a cluster. It is replicated state from feature level 3 on, and survives a restore or a recovery. A
-  node reports it once it has applied the entry.
-- The ids of the members' stores. Every release records them in the configuration, and a node reports them from its
-  start on. A restore creates new stores.
+- The identity of a cluster. It is replicated state, and survives a restore or a recovery. A node reports it once
+  it has applied the entry.
+- The ids of the members' stores. The configuration records them, and a node reports them from its start on.
+  A restore creates new stores.
 """
 
 from __future__ import annotations

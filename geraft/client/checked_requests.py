@@ -31,7 +31,7 @@ RECONNECT_SECONDS = 0.1
 CHECKED_SECONDS = 2 * POLL_SECONDS
 """Time for which unary requests rely on the last check that a server belongs to the client's cluster.
 
-Only servers of releases before 0.3.0 need this limit, because they ignore the store name that each request carries.
+The store name in each request does not replace the check, because a node in a copy of the directory has the same name.
 """
 
 

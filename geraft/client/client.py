@@ -15,7 +15,8 @@ from geraft.calls.requests import RemoteCaller, timeout_in_ms
 from geraft.client.backups import Backup, keep_connection, request_backup, request_leader_backup
 from geraft.client.binding import Binding, FirstCluster
 from geraft.client.cluster_methods import ClusterMethods, Session, check_read_from
-from geraft.client.gateway import Gateway, Seeds, parse_seeds
+from geraft.client.cluster_view import Seeds, parse_seeds
+from geraft.client.gateway import Gateway
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.rights import RightsCalls
 from geraft.client.route import RouteSlot
@@ -94,8 +95,7 @@ class Client(ClusterMethods, RightsCalls):
     the node of its machine leaves a silent node after one second. A query that waits for a lock of your app counts as
     running. But if the app had stalled on an entry before the query began, the read moves to another member, and the
     client avoids the stalled one for ten seconds. This applies to stale reads, to read_from="any", and to the reads of
-    an attached process on a follower. A member of release 0.7.0 or earlier reports a stall only after five seconds, and
-    a read leaves it only if the stall is half a second older than the read.
+    an attached process on a follower.
 
     Requests for the status, and changes of the members, wait for slow nodes until their timeout. They fail at once if
     every node refuses the connection.
@@ -337,7 +337,7 @@ class Client(ClusterMethods, RightsCalls):
         """Make the node at the address try to connect to every other member. Returns the reason for each failed
         connection, as a dict by member id.
 
-        Can raise Unreachable. Raises Rejected if the node's release does not support this check.
+        Can raise Unreachable.
         """
         deadline = self._deadline(timeout_seconds)
         record = self._gateway.requests.ask(checked_address(address), "Reach", pb.ReachReq(), pb.ReachRep, deadline)

@@ -358,7 +358,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
         makes_read: the node first makes the current read of a readiness probe, and reports a failure in
         not_ready_reason. That read takes up to 3.5 seconds, which are added to the timeout. The node of a group makes
-        no read, and neither does a release before 0.8.0.
+        no read.
         """
         seconds = self._seconds(timeout_seconds) + (read_seconds_max() if makes_read else 0.0)
         if address:

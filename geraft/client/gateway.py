@@ -15,9 +15,7 @@ from itertools import count
 
 from geraft.client.binding import Binding, CheckedServers, FirstCluster
 from geraft.client.checked_requests import CheckedRequests
-from geraft.client.cluster_view import ClusterView
-from geraft.client.cluster_view import Seeds as Seeds
-from geraft.client.cluster_view import parse_seeds as parse_seeds
+from geraft.client.cluster_view import ClusterView, Seeds
 from geraft.client.leader_search import LeaderSearch
 from geraft.client.poller import Poller, patience_until
 from geraft.client.server_connections import ServerConnection, ServerConnections

@@ -260,19 +260,17 @@ class RemoteRoute(Route):
             return call.result(call.deadline - monotonic(), timed_out)
         if self._wait_for_read(connection, direct, call, until, may_move) and call.error is None:
             return call.value
-        if isinstance(call.error, OutcomeUnknown):  # a follower of release 0.6.0 gives up on a forwarded read
-            raise timed_out()
         return call.result(0.0, timed_out)
 
     def _wait_for_read(
         self, connection: ServerConnection, direct: bool, call: Call, until: float, may_move: bool
     ) -> bool:
         """Wait while the server works on the read, and return whether the read has ended."""
-        is_stuck = partial(self._is_stuck, connection.address, monotonic(), until) if may_move else None
+        is_stuck = partial(self._is_stuck, connection.address, until) if may_move else None
         return connection.wait_for_read(call, until, is_stuck, forwarded=direct)
 
-    def _is_stuck(self, address: str, sent_at: float, until: float) -> bool:
-        return should_leave(self.gateway, address, sent_at, patience_until(until), may_leave_leader=True)
+    def _is_stuck(self, address: str, until: float) -> bool:
+        return should_leave(self.gateway, address, patience_until(until), may_leave_leader=True)
 
     def _learn(self, asked: str, error: GeraftError | None) -> None:
         """Update the gateway's view of a server from the result of a call. Raises NodeStopped if the client was

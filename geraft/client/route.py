@@ -81,11 +81,10 @@ class Route(ABC):
         """Send a call to the node of this machine, and do not wait for its answer. Raises NothingHappened errors."""
         raise NodeStopped("this process has no node")
 
-    def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
-        """Like `attempt_at_home`, but send the call to the leader too if that node does not answer soon.
-
-        Both names must stay: a running process of 0.5.0 may import db/link.py, which calls them on its old Route.
-        """
+    def attempt_at_home_or_leader(
+        self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float
+    ) -> Any:
+        """Like `attempt_at_home`, but send the call to the leader too if that node does not answer soon."""
         return self.attempt(kind, command, session, deadline)
 
     @abstractmethod

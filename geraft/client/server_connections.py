@@ -40,8 +40,8 @@ from geraft.transport.protocol.groups import group_metadata
 from geraft.transport.protocol.grpc_mode import GrpcMode, mode_for
 
 GRPC_SECONDS = 60.0
-"""How long gRPC is used for a server that does not support frames. Then frames are tried again, as the server may have
-been upgraded."""
+"""How long gRPC is used for a server that does not support frames. Then frames are tried again, as another server may
+have taken the address."""
 STUCK_POLL_SECONDS = 0.2
 """Interval at which a late read checks whether its server is stuck."""
 
@@ -75,6 +75,7 @@ class ServerConnection:
         self._lock = native_lock()
         self._streams: dict[bool, CallStream] = {}
         self._unary = UnaryConnections(hub, dialer, address, group)
+        # A node that is stopping can seem to lack frames. So a failed request does not move the calls to gRPC.
         self._grpc_until = 0.0
         self._unary_over_grpc_until = 0.0
         self._asked_over_grpc_until = 0.0
@@ -183,7 +184,7 @@ class ServerConnection:
             return False
 
         def on_cluster_info(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
-            if isinstance(error, FramesUnsupported):  # earlier releases may support frames for calls only
+            if isinstance(error, FramesUnsupported):
                 if error.sure or self._was_closed_without_answer:
                     self._asked_over_grpc_until = monotonic() + GRPC_SECONDS
                 self._was_closed_without_answer = not error.sure

@@ -10,16 +10,11 @@ from __future__ import annotations
 from geraft.client.gateway import Gateway
 from geraft.errors import GeraftError
 from geraft.pb import geraft_pb2 as pb
-from geraft.threads.native import monotonic
 from geraft.threads.signal_handlers import raise_interrupt
 
-EARLIER_STALL_SECONDS = 4.75
-"""Releases before 0.8.0 report a stall in apply_error after five seconds, and may date it one tick too early. So a
-stall that they report within this time after a read was sent is older than that read."""
 
-
-def should_leave(gateway: Gateway, address: str, sent_at: float, deadline: float, *, may_leave_leader: bool) -> bool:
-    """Return whether a read that was sent at sent_at waits behind a stall, and another member could answer it.
+def should_leave(gateway: Gateway, address: str, deadline: float, *, may_leave_leader: bool) -> bool:
+    """Return whether a running read waits behind a stall, and another member could answer it.
 
     If so, the gateway avoids the member for a while. Blocks until the deadline at most, and returns False if the status
     does not arrive.
@@ -29,11 +24,7 @@ def should_leave(gateway: Gateway, address: str, sent_at: float, deadline: float
     except GeraftError as error:
         raise_interrupt(error)
         return False
-    if status.HasField("is_blocking_reads"):
-        is_stuck = status.is_blocking_reads
-    else:
-        is_stuck = bool(status.apply_error) and monotonic() - sent_at < EARLIER_STALL_SECONDS
-    if not is_stuck or (status.role == "leader" and not may_leave_leader):
+    if not status.is_blocking_reads or (status.role == "leader" and not may_leave_leader):
         return False
     view = gateway.view
     if all(view.is_stuck(peer.address) or peer.address in view.unreachable_since for peer in status.peers):

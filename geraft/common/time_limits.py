@@ -32,9 +32,6 @@ class TimeLimits:
     """How long a database's reader waits until the node of its machine has the version that it needs."""
     call_readiness_seconds: float = 3.0
     """Time limit of the current read by which a probe finds out whether a process is ready."""
-    call_first_level_seconds: float = 5.0
-    """How long a database's writer waits for the cluster to leave feature level 1. A new cluster stays at that level
-    until its leader has learnt the levels of all members."""
     call_file_server_seconds: float = 15.0
     """For how long an operation on the files of a backup is repeated after their server has gone away."""
     call_bucket_silence_seconds: float = 150.0

@@ -13,7 +13,6 @@ restarts    starts a statement again without a trace of the first attempt
 link        the calls to the cluster: the newest version, the write lease, the commit
 leased_version  the newest version without a message, by the read lease of the node
 history_check   whether the page store has the history of the leader
-other_release   detects a node whose release has another format of page stores
 write_lease the state of one transaction's lease
 keeper      the thread that renews leases and ends idle transactions
 kept_lease  the spare lease of a process that commits in a loop

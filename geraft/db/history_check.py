@@ -25,13 +25,13 @@ class HistoryCheck:
         self.term_began_us = 0
         """The start of the term of the last current answer."""
 
-    def note_answer(self, source: Source | None, *, is_current: bool) -> None:
-        """Take the source of an answer. source: None if the answering node runs a release before 0.8.0.
+    def note_answer(self, source: Source, *, is_current: bool) -> None:
+        """Take the source of an answer.
 
         is_current: False for the answer to a stale read.
         """
-        if source is None or not source.term_began_us:
-            if is_current or source is None or source.node_id == self._home_id:
+        if not source.term_began_us:
+            if is_current or source.node_id == self._home_id:
                 self._unmatched = None  # there is nothing to compare
             return
         if source.node_id == self._home_id:

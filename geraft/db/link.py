@@ -22,7 +22,6 @@ from geraft.db.history_check import HistoryCheck
 from geraft.db.keeper import Keeper
 from geraft.db.kept_lease import KeptLease
 from geraft.db.leased_version import LeasedVersion
-from geraft.db.other_release import check_format
 from geraft.db.overlay import OwnCommit
 from geraft.db.vfs import DatabaseFile
 from geraft.db.write_lease import (
@@ -51,19 +50,15 @@ from geraft.errors import (
     Unreachable,
 )
 from geraft.names import printable
-from geraft.node.lease_path import lease_path_of
 from geraft.node.opened_node import OpenedNode
 from geraft.node.raft_node import RaftNode
-from geraft.node.sole_voter_reader import SoleVoterReader
+from geraft.node.sole_voter_reader import SoleVoterReader, lease_path_of
 from geraft.objects.replicated import ReplicatedObject
-from geraft.objects.versions import why_level_too_low
 from geraft.pages.commands import (
     COMMIT_HEAD,
-    DATABASES_LEVEL,
     DESCRIPTION_BYTES_MAX,
     DROPPED,
     NO_TOKEN,
-    QUEUE_LEVEL,
     Kind,
     QueuePlace,
     Reply,
@@ -74,7 +69,7 @@ from geraft.pages.commands import (
 )
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.files.names import databases_path
-from geraft.pages.sources import NAMES_TERM, WITH_SOURCE, Source, split_source
+from geraft.pages.sources import WITH_SOURCE, Source, split_source
 from geraft.pages.state import Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.storage.lease_file import LeaseFileReader
@@ -99,8 +94,6 @@ POLL_SECONDS = 0.0005
 """First pause of a reader whose node has applied a commit, but has not written it yet. The pauses grow."""
 OUTDATED_SECONDS = 0.1
 """How long a caller waits before it checks that the version which it has read, or waits for, is still the newest."""
-LEVEL_POLL_SECONDS = 0.05
-"""Interval at which a writer asks whether a new cluster has left feature level 1."""
 PAGES_PER_COMMAND = 256
 OTHER_HISTORY = (
     "the database of this machine differs from the leader's, and the node of this machine has not shown that its log"
@@ -155,7 +148,8 @@ class DatabaseLink:
         self._sole_voter_version = LeasedVersion(
             SoleVoterReader(node), self._ask_for_version, self._record_stored_version
         )
-        self._feature_level = 0
+        self._has_databases = False
+        """Whether the cluster has answered as one with databases."""
         self._pages_per_command = PAGES_PER_COMMAND
         self._description = f"{os.uname().nodename[:80]}:{os.getpid()}".encode(errors="replace")[:DESCRIPTION_BYTES_MAX]
 
@@ -236,7 +230,7 @@ class DatabaseLink:
         except (ReadFailed, ValueError) as error:
             raise_interrupt(error)
             raise sqlite3.NotSupportedError(
-                f"the cluster has no databases, which need the app Structures and release 0.3.0 on all nodes: {error}"
+                f"the cluster has no databases, which need the app Structures: {error}"
             ) from None
         is_current = options.get("consistency") != "stale"
         self._note_source(source, is_current=is_current)
@@ -244,16 +238,15 @@ class DatabaseLink:
             self._seen = newest  # the cluster was reset to older copies, and has lost the later versions
         return reply
 
-    def _note_source(self, source: Source | None, *, is_current: bool) -> None:
-        if is_current and source is not None and source.term_began_us != self._history.term_began_us:
+    def _note_source(self, source: Source, *, is_current: bool) -> None:
+        if is_current and source.term_began_us != self._history.term_began_us:
             self._own_commit = None  # the history of the new term may lack it
         self._history.note_answer(source, is_current=is_current)
 
     def _take(self, answer: bytes) -> Reply:
         reply = Reply.decode(answer)
         self._record_version(reply.generation, reply.version, reply.entry_index)
-        if reply.feature_level > self._feature_level:
-            self._feature_level = reply.feature_level
+        self._has_databases = True
         return reply
 
     def _record_version(self, generation: int, version: int, entry_index: int) -> None:
@@ -294,8 +287,6 @@ class DatabaseLink:
             if has_version and (not has_asked or self._history.allows(file.head)):
                 return
             file.release_version()
-            if monotonic() > began_at + OUTDATED_SECONDS:
-                check_format(self.node, self.directory, self.name)
             if monotonic() > began_at + (timeout_seconds or time_limits.call_catch_up_seconds):
                 if has_version:
                     raise Unavailable(OTHER_HISTORY)
@@ -319,10 +310,9 @@ class DatabaseLink:
 
     def _attempt(self, kind: CallKind, message: bytes, session: SessionWrite | None, deadline: float) -> Any:
         """Send a call of a holder through the node of this machine, which must see where each of its leases ends."""
-        is_staging = kind is CallKind.APPLY and decode_request(message).kind is Kind.STAGE
-        return self._slot.call(
-            lambda route: (route.attempt if is_staging else route.attempt_from_home)(kind, message, session, deadline)
-        )
+        if kind is CallKind.APPLY and decode_request(message).kind is Kind.STAGE:
+            return self._slot.call(lambda route: route.attempt(kind, message, session, deadline))
+        return self._slot.call(lambda route: route.attempt_at_home_or_leader(kind, message, session, deadline))
 
     def _may_retry(self, error: BaseException) -> bool:
         return self._slot.may_retry(error)
@@ -354,8 +344,6 @@ class DatabaseLink:
         read_version: the version that the transaction has read. The wait also ends once that version is outdated,
         because the transaction can't write then.
         """
-        if self._feature_level < QUEUE_LEVEL:
-            return Grant(self._acquire_in_log(lease, timeout_seconds, read_version).version)
         self._slot.route.check_message(b"")  # rejects a call from the app itself
         lease.location = IN_MEMORY
         reply = None if lease.token.startswith(DROPPED) else self._kept.take(lease)  # which replaces the token
@@ -364,7 +352,7 @@ class DatabaseLink:
         else:
             lease.base = UNCONFIRMED
         self._record_version(self._seen[0], reply.version, reply.entry_index)
-        if NAMES_TERM and reply.term_began_us not in (0, self._history.term_began_us):
+        if reply.term_began_us not in (0, self._history.term_began_us):
             self._note_source(Source(reply.term_began_us, token=b"", node_id=""), is_current=True)
         lease.renewed_at = monotonic()
         lease.phase = GRANTED
@@ -402,27 +390,25 @@ class DatabaseLink:
                 )
             until = max(deadline, monotonic() + time_limits.call_database_seconds)
 
-    def _acquire_in_log(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Reply:
-        """Wait like `acquire`, in the queue that is a part of the replicated state."""
+    def _acquire_in_log(self, lease: WriteLease, timeout_seconds: float) -> Reply:
+        """Move the lease to the queue that is a part of the replicated state, and wait until it is granted there."""
         deadline = monotonic() + timeout_seconds
         topic = turn_topic(self.name, lease.token)
         lease.location = IN_BOTH if lease.location in MEMORY_LOCATIONS else IN_LOG
 
-        def if_final(reply: Reply) -> Reply | None:
-            return reply if reply.place is QueuePlace.HOLDER or read_version not in (None, reply.version) else None
+        def if_granted(reply: Reply) -> Reply | None:
+            return reply if reply.place is QueuePlace.HOLDER else None
 
         def look() -> Reply | None:
             reply = self._query(lease.token)
             if reply.place is QueuePlace.ABSENT:  # the process was stopped for longer than a lease
                 reply = self._write(Kind.ACQUIRE, lease, self._description)
-            return if_final(reply)
+            return if_granted(reply)
 
         with translating_errors():
-            reply = if_final(self._write(Kind.ACQUIRE, lease, self._description))
-            until = 0.0
-            while reply is None and timeout_seconds and until < deadline:
-                until = deadline if read_version is None else min(deadline, monotonic() + OUTDATED_SECONDS)
-                reply = wait_for(look, topic, until, self._structures, answered=until < deadline)
+            reply = if_granted(self._write(Kind.ACQUIRE, lease, self._description))
+            if reply is None and timeout_seconds:
+                reply = wait_for(look, topic, deadline, self._structures, answered=False)
         if reply is None:
             raise Locked(f"database is locked: other transactions held the write lease for {timeout_seconds:g} s")
         lease.phase = GRANTED
@@ -436,16 +422,8 @@ class DatabaseLink:
         """
         with translating_errors():
             wait_out_outage(self._slot, time_limits.call_database_seconds)
-        deadline = monotonic() + time_limits.call_first_level_seconds
-        while self._feature_level < DATABASES_LEVEL:
-            with translating_errors():
+            if not self._has_databases:
                 self._query()
-            if self._feature_level > 1 or monotonic() > deadline:
-                break
-            Waiter().wait(LEVEL_POLL_SECONDS)
-        if self._feature_level < DATABASES_LEVEL:
-            reason = why_level_too_low(DATABASES_LEVEL, self._feature_level)
-            raise sqlite3.NotSupportedError(f"the database was not written: {reason}")
 
     def release(self, lease: WriteLease) -> None:
         """Release the write lease to the next writer. If that fails, the keeper's background thread tries again."""

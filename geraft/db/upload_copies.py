@@ -4,7 +4,7 @@ All processes of one user share a private folder with these entries:
 
 ID/NAME     a copy. The id changes with each save, so new content gets a new path, and never disturbs a reader.
 ID.used     a symbolic link to that copy. The time of the link is the time at which the path was last handed out.
-downloads/  the copies that are being written. Releases up to 0.7.0 write them into the folder itself, as *.partial.
+downloads/  the copies that are being written, as *.partial
 ledger      the total size of the copies, and their order for eviction (upload_ledger.py)
 missing     a symbolic link that leads nowhere. The paths of missing uploads lie below it.
 
@@ -134,7 +134,7 @@ class UploadCopies:
             ledger.remove(oldest)
 
     def _scan(self) -> list[ListedCopy]:
-        """Return all copies, and remove what killed processes of earlier releases have left."""
+        """Return all copies, and remove the abandoned downloads that releases up to 0.7.0 left beside them."""
         _remove_abandoned(self._folder)
         copies = []
         for entry in list(os.scandir(self._folder)):

@@ -7,7 +7,7 @@ copies is followed by n evictions or uses.
 
 The ledger is only a cache. Each update ends by setting the folder's modification time to a moment in the past, and
 storing that time in the header. If the two times differ, something else has added or removed an entry: a process that
-was killed during an update, an earlier release, or a program that cleans /var/tmp. The folder is then scanned.
+was killed during an update, or a program that cleans /var/tmp. The folder is then scanned.
 """
 
 from __future__ import annotations

@@ -157,7 +157,7 @@ class Uploads:
         with self._transaction() as connection:
             if list(connection.execute("SELECT total(length(data)) FROM chunks WHERE id = ?", (file_id,))) != [(size,)]:
                 raise db.TransactionAborted(f"the upload of {name!r} paused for too long, and was removed: repeat it")
-            # Any file may be replaced, also one whose name only an earlier release has accepted.
+            # Any file may be replaced, also one that a release up to 0.5.0 stored under an invalid name.
             replaces = overwrite and connection.execute(_UNLINK, (name,)).rowcount
             if not replaces and not _is_free(connection, name):
                 return False

@@ -13,7 +13,6 @@ request that fails or is interrupted may still take effect. It does not change w
 | from      | to        | event                                                                                |
 |-----------|-----------|--------------------------------------------------------------------------------------|
 | NOWHERE   | IN_MEMORY | the transaction asks the leader for the lease, or looks for a spare                  |
-| NOWHERE   | IN_LOG    | the transaction asks through the log, as the feature level is below QUEUE_LEVEL      |
 | IN_MEMORY | IN_BOTH   | the holder asks through the log, in order to create the database or to stage pages   |
 | IN_BOTH   | IN_LOG    | the log has granted the lease                                                        |
 

@@ -28,8 +28,7 @@ def check(statuses: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
             yield Finding(
                 "cluster",
                 f"{ahead}: a majority of the clocks was ahead when something was written",
-                "keep the clocks synchronised. From feature level 2 on, date and time return within seconds; on level 1"
-                " they stand still until the clocks have caught up",
+                "keep the clocks synchronised: date and time then return within seconds",
             )
 
 

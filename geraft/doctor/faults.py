@@ -234,8 +234,8 @@ def _absent_machines(
 def _other_clusters(members: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
     """Yield the members that differ from most others in their cluster, or else the copies of a member."""
     named = [node for node in members if node.get("identity")]
-    # Releases without a run id report no generation. A restored node reports that of its backup until an election.
-    dated = [node for node in named if node.get("run_id") and node["term"] > 1]
+    # A restored node reports the generation of its backup until an election.
+    dated = [node for node in named if node["term"] > 1]
     for key, nodes in (("cluster_id", members), ("identity", named), ("generation", dated)):
         if len(counts := Counter(node[key] for node in nodes)) > 1:
             usual = next(node for node in nodes if counts[node[key]] == max(counts.values()))

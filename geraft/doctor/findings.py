@@ -19,11 +19,6 @@ class Finding(NamedTuple):
     advice: str
     serious: bool = True
 
-    @property
-    def sentence(self) -> str:
-        """Alias of `message`, which had this name in release 0.2.0."""
-        return self.message
-
 
 def with_unit(value: float, unit: str) -> str:
     """Format a value with its unit and a metric prefix, such as "3.2 ms" or "120 GB"."""

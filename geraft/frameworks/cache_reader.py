@@ -29,8 +29,8 @@ class CacheReader:
     def __init__(self, store: Structures, name: str) -> None:
         self._store = store
         self._name = name
-        from geraft.node.lease_path import lease_path_of  # it loads the client, which a check of settings does not need
-        from geraft.node.sole_voter_reader import SoleVoterReader
+        # It loads the client, which a check of settings does not need.
+        from geraft.node.sole_voter_reader import SoleVoterReader, lease_path_of
 
         kind = type(store)
         has_look_up = is_built_in(kind.cache_get.function)

@@ -10,7 +10,7 @@ from importlib import import_module
 from geraft.common.this_process import is_shell_or_command
 from geraft.threads.late_imports import late_import
 
-CLIENT_MODULES = ("geraft.frameworks.site_store", "geraft.node.lease_path")
+CLIENT_MODULES = ("geraft.frameworks.site_store", "geraft.node.sole_voter_reader")
 NODE_MODULES = ("geraft.node.local_route",)
 
 

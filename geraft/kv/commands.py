@@ -128,10 +128,7 @@ def decode_pairs(reply: bytes) -> list[tuple[str, bytes]]:
     return [(pair.key, pair.value) for pair in pb.QueryReply.FromString(reply).pairs]
 
 
-def decode_page(reply: bytes) -> tuple[list[tuple[str, bytes]], bool | None]:
-    """Decode the reply to list_pairs with bytes_max. Return the pairs, and whether more keys follow.
-
-    The second value is None if the reply comes from a member of an earlier release, which ignores bytes_max.
-    """
+def decode_page(reply: bytes) -> tuple[list[tuple[str, bytes]], bool]:
+    """Decode the reply to list_pairs with bytes_max. Return the pairs, and whether more keys follow."""
     record = pb.QueryReply.FromString(reply)
-    return [(pair.key, pair.value) for pair in record.pairs], record.more if record.HasField("more") else None
+    return [(pair.key, pair.value) for pair in record.pairs], record.more

@@ -13,9 +13,6 @@ if TYPE_CHECKING:
 
 PAGE_KEYS = 1000
 PAGE_BYTES = 1024 * 1024
-KEYS_FIRST = 25
-"""Number of keys that the first query requests. The number is small because members of earlier releases do not limit
-the size of an answer."""
 
 
 class PairPage(NamedTuple):
@@ -34,22 +31,8 @@ def read_page(
     read: a function that sends a query to the store, such as Client.read.
     limit: the maximum number of keys. The page has fewer keys if their values are large.
     """
-    pairs: list[tuple[str, bytes]] = []
-    size_bytes, keys_max = 0, KEYS_FIRST
-    while True:
-        wanted = min(limit - len(pairs), keys_max)
-        found, is_more = decode_page(read(list_pairs(prefix, wanted, after, bytes_max=PAGE_BYTES - size_bytes)))
-        if is_more is None:  # from a member of an earlier release
-            is_more = len(found) >= wanted
-        else:
-            keys_max = limit
-        pairs += found
-        size_bytes += sum(len(key) + len(value) for key, value in found)
-        if not is_more:
-            return PairPage(pairs, None)
-        after = pairs[-1][0]
-        if len(pairs) >= limit or size_bytes >= PAGE_BYTES:
-            return PairPage(pairs, after)
+    pairs, is_more = decode_page(read(list_pairs(prefix, limit, after, bytes_max=PAGE_BYTES)))
+    return PairPage(pairs, pairs[-1][0] if is_more else None)
 
 
 def read_pairs(

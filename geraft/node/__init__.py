@@ -8,8 +8,7 @@ local_route      the route of calls to a node in this process
 attached_routes  the routes to a node in the parent process, and in the process that owns the directory
 opened_node      OpenedNode, returned by geraft.open: one process runs the node, the others are attached to it
 directory_client clients that call only the cluster of a node's store
-lease_path       finds the lease file of a node
-sole_voter_reader  reads the commit index that a sole voter shows
+sole_voter_reader  finds the lease file of a node, and reads the commit index that a sole voter shows
 own_id           the id of a node, from its directory or from the addresses of the machine
 store_binding    decides whether a server belongs to that cluster
 takeover         how another process continues the node when its owner dies
@@ -32,11 +31,11 @@ plugin_pages     routes for the web pages of plugins
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from geraft.node.raft_node import NodeSession, RaftNode
+    from geraft.node.raft_node import RaftNode
 
-__all__ = ["NodeSession", "RaftNode"]
+__all__ = ["RaftNode"]
 
 if not TYPE_CHECKING:
     from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazy_exports(globals(), {"geraft.node.raft_node": ["NodeSession", "RaftNode"]})
+    __getattr__, __dir__ = lazy_exports(globals(), {"geraft.node.raft_node": ["RaftNode"]})

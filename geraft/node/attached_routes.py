@@ -136,7 +136,9 @@ class AttachedRoute(RemoteRoute):
     def submit_at_home(self, call: Call) -> None:
         self.gateway.connection(self._home or self.find_home()).submit([call], forwarded=False, flushes=True)
 
-    def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
+    def attempt_at_home_or_leader(
+        self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float
+    ) -> Any:
         now = monotonic()
         home_deadline = now + min((deadline - now) / 2, time_limits.client_home_read_seconds)
         try:
@@ -342,7 +344,7 @@ class DirectoryRoute(AttachedRoute):
         seconds = call.deadline - monotonic()
         if seconds > time_limits.client_home_read_seconds or connection.address != self._home:
             return super()._wait_for_read(connection, direct, call, until, may_move)
-        is_working = partial(self._is_home_working, call.consistency, monotonic())
+        is_working = partial(self._is_home_working, call.consistency)
         return wait_while_alive(call.wait, is_working, seconds, until)
 
     def status(self, timeout_seconds: float, makes_read: bool = False) -> NodeStatus:
@@ -362,12 +364,10 @@ class DirectoryRoute(AttachedRoute):
         return self.take_snapshot_at(self.find_home(), timeout_seconds)
 
 
-def _is_node_working(
-    gateway: Gateway, storage: DiskStorage, consistency: Consistency, sent_at: float, deadline: float
-) -> bool:
-    """Return whether a read that was sent to the node of the directory at sent_at should go on waiting there."""
+def _is_node_working(gateway: Gateway, storage: DiskStorage, consistency: Consistency, deadline: float) -> bool:
+    """Return whether a read that was sent to the node of the directory should go on waiting there."""
     return _is_node_alive(gateway, storage, deadline) and not should_leave(
-        gateway, _address_of_holder(storage), sent_at, deadline, may_leave_leader=consistency in LOCAL_CONSISTENCIES
+        gateway, _address_of_holder(storage), deadline, may_leave_leader=consistency in LOCAL_CONSISTENCIES
     )
 
 

@@ -71,7 +71,7 @@ class Candidate(NamedTuple):
     launch: the digest of the node process that the process would start, or that it is (see spawning.py); else "".
     users: for a node process, the tokens of the processes for which it goes on running.
     lasting_after_seconds: the time after opened_at from which the process is expected to go on running.
-    has_backup: whether the process would make a continuous backup; None for a release before 0.7.0.
+    has_backup: whether the process would make a continuous backup.
     opener, settings, site_keys: the fields of the process's Opener (see opener.py).
     """
 
@@ -90,7 +90,7 @@ class Candidate(NamedTuple):
     launch: str = ""
     users: Sequence[str] = ()
     lasting_after_seconds: float = 0.0
-    has_backup: bool | None = None
+    has_backup: bool = False
     opener: str = ""
     settings: str = ""
     site_keys: Sequence[str] = ()
@@ -109,7 +109,7 @@ class Candidate(NamedTuple):
         if not (self.is_service and other.is_service and self.abilities):
             return False
         if self.has_backup != other.has_backup:
-            return self.has_backup is False and other.has_backup is True
+            return other.has_backup
         return (self.opener, other.opener) == ("url", "site") and self.settings != other.settings
 
     def methods(self) -> tuple[set[str], set[str]]:
@@ -421,7 +421,7 @@ def read_candidates(storage: DiskStorage) -> list[Candidate]:
             with suppress(OSError, ValueError, TypeError, KeyError):
                 fields = json.loads(_read_if_locked(directory, name))
                 fields["abilities"] = frozenset(map(str, fields["abilities"]))
-                known = fields.keys() & Candidate._fields  # other releases have more or fewer fields
+                known = fields.keys() & Candidate._fields  # a later release may have more fields
                 found.append(Candidate(**{name: fields[name] for name in known}))
     return found
 

@@ -112,12 +112,9 @@ def ask_node_of[Answer](
     return None
 
 
-def _socket_for(storage: DiskStorage, address: str, *, needs_grpc: bool = False) -> str:
+def _socket_for(storage: DiskStorage, address: str) -> str:
     """Return the path of the store's socket if the address is one of the store's node; else ""."""
-    local_address, member_address = addresses_of_holder(storage.lock_path)
-    if needs_grpc and not member_address:
-        return ""  # a node of a release up to 0.4.0, whose socket serves only frames
-    return storage.socket_path if address in (local_address, member_address) else ""
+    return storage.socket_path if address in addresses_of_holder(storage.lock_path) else ""
 
 
 def _raise_cause(storage: DiskStorage, error: Unreachable) -> None:
@@ -143,7 +140,7 @@ class _StoreClient(Client):
     def _make_route(self) -> RemoteRoute:
         route = super()._make_route()
         if self._storage is not None:
-            route.gateway.dialer.beside = partial(_socket_for, self._storage)
-            route.gateway.dialer.grpc_beside = partial(_socket_for, self._storage, needs_grpc=True)
+            dialer = route.gateway.dialer
+            dialer.beside = dialer.grpc_beside = partial(_socket_for, self._storage)
             route.explain = partial(_raise_cause, self._storage)
         return route

@@ -15,11 +15,9 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Self, cast
 
-import geraft.common.same_release  # noqa: F401
 from geraft.backups.settings import ContinuousBackup
 from geraft.calls.pending import send_before_stop
 from geraft.client.client import Client
-from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
 from geraft.common.logs import Logger
 from geraft.common.this_process import is_shell_or_command
@@ -60,9 +58,6 @@ from geraft.threads.process_exit import prepare_exit
 from geraft.threads.waiters import check_timeout, sleep
 
 log = Logger(__name__)
-
-OpenedSession = Session
-"""Alias of Session, under which earlier releases exported the class."""
 
 ROLES = ("", "own", "attach", "spawn")
 POLL_SECONDS = 0.02

@@ -41,8 +41,8 @@ def backup_id_of(backup: ContinuousBackup | None) -> str:
 def misses_backup(status: Mapping[str, Any], backup_id: str) -> bool:
     """Return whether the node with these fields of NodeStatus does not make the backup with this id.
 
-    A node that reports no id passes if the cluster has any backup. It is of an earlier release, or belongs to
-    `geraft serve`, whose cluster is saved by `geraft backup --follow`.
+    A node that reports no id passes if the cluster has any backup. It belongs to `geraft serve`, whose cluster is
+    saved by `geraft backup --follow`.
     """
     if made_id := status.get("backup_id"):
         return bool(made_id != backup_id)

@@ -91,7 +91,6 @@ class RaftHost(ProcessBound):
     config: the config of the host, and of every node that has no config of its own. Its heartbeat interval is also the
     interval of the keep-alives.
     quiesce_after_seconds: the idle time after which a group stops its heartbeats; 0 for never.
-    rest_after_seconds: an older name of quiesce_after_seconds.
     storage_threads_max, app_threads_max: the sizes of the pools of native threads for log stores and for apps. An app
     that blocks occupies one thread.
 
@@ -130,7 +129,6 @@ class RaftHost(ProcessBound):
         quiesce_after_seconds: float = 0.3,
         storage_threads_max: int = 8,
         app_threads_max: int = 32,
-        rest_after_seconds: float | None = None,
     ) -> None:
         listen = checked_address(listen, "listen")
         if advertise:
@@ -139,8 +137,6 @@ class RaftHost(ProcessBound):
         for name, threads in (("storage_threads_max", storage_threads_max), ("app_threads_max", app_threads_max)):
             if threads < 1:
                 raise ConfigError(f"{name} must be at least 1, not {threads!r}")
-        if rest_after_seconds is not None:
-            quiesce_after_seconds = rest_after_seconds
         check_timeout(quiesce_after_seconds)
         self.config = config if config is not None else Config()
         self._advertise = advertise

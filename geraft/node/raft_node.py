@@ -10,11 +10,9 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Self
 
-import geraft.common.same_release  # noqa: F401
 from geraft.app import RaftApp
 from geraft.calls.pending import send_before_stop
 from geraft.client.client import Client
-from geraft.client.cluster_methods import Session
 from geraft.client.route import Route, RouteSlot
 from geraft.common.logs import Logger
 from geraft.common.phases import Phase
@@ -44,9 +42,6 @@ if TYPE_CHECKING:
     from geraft.runtime.startup.shared_runtime import SharedRuntime
 
 log = Logger(__name__)
-
-NodeSession = Session
-"""Alias of Session, under which earlier releases exported the class."""
 
 
 class RaftNode(NodeMethods):

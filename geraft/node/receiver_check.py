@@ -81,7 +81,7 @@ class ReceiverCheck:
                 )
 
     def _receivers_of_node(self) -> dict[str, list[str]]:
-        """Return the names of the node's receivers by signal; {} if it does not list them, like release 0.4.0."""
+        """Return the names of the node's receivers by signal; {} if it does not answer in time."""
         deadline = monotonic() + DEPLOY_SECONDS
         is_late = False
         while self._attached() and not is_late:

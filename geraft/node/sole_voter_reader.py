@@ -1,15 +1,20 @@
-"""SoleVoterReader: reads the commit index that the only voter of a cluster shows (docs/internals/hazards.md, rule
-43)."""
+"""Finds the lease file of a node. SoleVoterReader reads from it the commit index that the only voter of a cluster shows
+(docs/internals/hazards.md, rule 43)."""
 
 from __future__ import annotations
 
 from geraft.client.cluster_methods import ClusterMethods
-from geraft.node.lease_path import lease_path_of
+from geraft.node.opened_node import OpenedNode
+from geraft.node.raft_node import RaftNode
 from geraft.storage.lease_file import LeaseFileReader, LeaseRecord
 from geraft.threads.greenlet_turns import greenlet_turns
 
-IS_AVAILABLE = hasattr(LeaseFileReader, "read_sole_voter")
-"""False in a running process of 0.5.0, which may import this module."""
+
+def lease_path_of(cluster: object) -> str:
+    """Return the path of a node's lease file; "" if its store has none, and for a client."""
+    if isinstance(cluster, OpenedNode):
+        return cluster._storage.lease_path
+    return cluster._runtime.parts.storage.lease_path if isinstance(cluster, RaftNode) else ""
 
 
 class SoleVoterReader(LeaseFileReader):
@@ -21,7 +26,7 @@ class SoleVoterReader(LeaseFileReader):
 
     def read(self) -> LeaseRecord | None:
         """Return the record; None if the caller must ask the node."""
-        record = self.read_sole_voter() if IS_AVAILABLE else None
+        record = self.read_sole_voter()
         return None if record is None or self._node._has_ended() or greenlet_turns.is_over() else record
 
     def count_read(self) -> None:

@@ -49,7 +49,7 @@ class StoreBinding(Binding):
         if known is not None and _fits_cluster_id(answer, known.cluster_id) and known.matches(found):
             self._known = known.updated(found)
             return
-        # Nodes of releases before 0.3.0 write no identity file, so only their address identifies them.
+        # A node on a full disk may have failed to write the identity file. Then only its address identifies it.
         if self._own_ids is None and self._own_node_listens_at(address):
             self._known = found
             return

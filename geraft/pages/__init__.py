@@ -18,7 +18,3 @@ room         the free space that they need for that
 snapshots/   full snapshots, and those that refer to the files
 space_use    which commands add data, for a leader whose cluster has little disk space
 """
-
-from geraft.common.moved_modules import keep_earlier_paths
-
-keep_earlier_paths()

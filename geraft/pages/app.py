@@ -9,20 +9,16 @@ from hashlib import blake2b
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
-import geraft.common.same_release  # noqa: F401
 from geraft.app import LogTime, MakeSnapshot
 from geraft.common.no_ops import return_false, return_zero
-from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt, StorageError
 from geraft.files import wait_for_disk
 from geraft.names import printable
 from geraft.pages.commands import (
-    DATABASES_LEVEL,
     DESCRIPTION_BYTES_MAX,
     LEASE_SECONDS,
     MARK,
     NO_TOKEN,
-    QUEUE_LEVEL,
     TOKEN_BYTES,
     WRITERS_MAX,
     Kind,
@@ -71,7 +67,7 @@ if TYPE_CHECKING:
 DATABASES_MAX = 100
 """Maximum number of databases in a cluster. A small database keeps three files open on every node."""
 DROPPED_MAX = 100
-"""Number of dropped databases that do not count towards that limit, from QUEUE_LEVEL on."""
+"""Number of dropped databases that do not count towards that limit, under the rule dropped_databases_are_free."""
 MARK_END_MAX = 64
 """The mark of a database's command ends within so many bytes of a log entry, also after the numbers of a session."""
 SHRUNK_BYTES = 4 * 2**20
@@ -102,8 +98,8 @@ class DatabasesApp(TimedAppAdapter):
     succeeds.
 
     The replicated state of each database is its version and a FIFO queue of writers with leases in log time. The first
-    writer holds the write lease. From QUEUE_LEVEL on, only a database's first transaction and large ones use this
-    queue. All replicas have equal pages.
+    writer holds the write lease. Only a database's first transaction and large ones use this queue, but logs of feature
+    level 3 have every transaction in it. All replicas have equal pages.
 
     After a restart, the structures are restored from a snapshot, but the page stores are usually ahead of that
     snapshot. The node applies the log again, and skips the pages of commits that a page store already has. It makes no
@@ -214,7 +210,7 @@ class DatabasesApp(TimedAppAdapter):
     def hide_files(self) -> None:
         """Stop showing the databases to workers, and delete nothing. The next start rebuilds them from the log.
 
-        Stale queries, and the workers of releases before 0.8.0, would not notice that the history is another one.
+        Stale queries would not notice that the history is another one.
         """
         self.abandon_files()
         for name in list(self._files.stores):
@@ -282,7 +278,7 @@ class DatabasesApp(TimedAppAdapter):
     # Commands and the query
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
-        if not request.startswith(MARK) or self.app.context.feature_level < DATABASES_LEVEL:
+        if not request.startswith(MARK) or not self.app.context.rules.databases:
             self._command_bytes += len(request)
             return TimedAppAdapter.process_write(self, request, entry_index)
         try:
@@ -307,7 +303,7 @@ class DatabasesApp(TimedAppAdapter):
             return partial(self._renew, name, token)
         if kind is Kind.RELEASE and len(request) == at:
             return partial(self._remove_writers, name, [token])
-        if kind is Kind.RELEASE and len(request) - at == TOKEN_BYTES and self.app.context.feature_level >= QUEUE_LEVEL:
+        if kind is Kind.RELEASE and len(request) - at == TOKEN_BYTES and self.app.context.rules.release_with_token:
             return lambda: self.state_of(name).head.token == request[at:]
         if kind is Kind.STAGE and len(request) > at:
             self.space_use.note_pages(name, request, at)
@@ -399,7 +395,7 @@ class DatabasesApp(TimedAppAdapter):
 
     def _count_databases(self) -> int:
         dropped_count = sum(database.head.is_dropped for database in self._databases.values())
-        dropped_max = DROPPED_MAX if self.app.context.feature_level >= QUEUE_LEVEL else 0
+        dropped_max = DROPPED_MAX if self.app.context.rules.dropped_databases_are_free else 0
         return len(self._databases) - min(dropped_count, dropped_max)
 
     def _renew(self, name: str, token: bytes) -> None:
@@ -542,7 +538,7 @@ class DatabasesApp(TimedAppAdapter):
     def _may_refer(self) -> bool:
         """Return whether a snapshot may refer to the data files. A repository in another place than the default one
         may be meant to outlive them."""
-        is_supported = self.app.context.feature_level >= REFERENCES_LEVEL
+        is_supported = self.app.context.rules.reference_snapshots
         if not is_supported or not self._beside or self._count_voters is None:
             return False
         return self._count_voters() >= REFERRING_VOTERS_MIN or not self._upkeep.can_leave_references()

@@ -7,7 +7,7 @@ kind     body
 QUERY    none, or WITH_SOURCE (sources.py); the only read
 ACQUIRE  a description of the writer, in UTF-8
 RENEW    none
-RELEASE  none, or from QUEUE_LEVEL on the token of a commit: the command is accepted if that commit is the newest
+RELEASE  none, or the token of a commit: the command is accepted if that commit is the newest
 STAGE    pages (deltas.py) of a transaction that is too large for one command
 COMMIT   COMMIT_HEAD, and the pages of a transaction that has staged none
 """
@@ -23,10 +23,6 @@ from geraft.errors import ConfigError
 from geraft.pages.deltas import Delta, decode_deltas
 
 MARK = b"\xc1db"
-DATABASES_LEVEL = 3
-"""The feature level from which nodes apply these commands."""
-QUEUE_LEVEL = 4
-"""The feature level from which writers wait in the leader's memory (pages/leases/), and not in the log."""
 WRITERS_MAX = 100_000
 LEASE_SECONDS = 4.0
 """Time after which a writer loses its place in the queue, unless the place is renewed."""
@@ -41,6 +37,7 @@ COMMIT_HEAD = struct.Struct(f">Q{TOKEN_BYTES}sII")
 """The header of a COMMIT command. Its fields are the version that the transaction is based on, the token of that
 version's commit, the database's new number of pages, and the number of staged pages."""
 REPLY = struct.Struct(f">{len(MARK)}sIQQQB?")
+NO_REPLY = "the cluster's reply is not in the format of a replicated database"
 
 
 class Kind(IntEnum):
@@ -107,7 +104,7 @@ class Reply(NamedTuple):
     def decode(cls, encoded: bytes) -> Reply:
         """Decode a reply. Raises ValueError if the answer comes from another app."""
         if len(encoded) != REPLY.size or not encoded.startswith(MARK):
-            raise ValueError("the cluster's reply is not in the format of a replicated database")
+            raise ValueError(NO_REPLY)
         _, level, generation, version, entry_index, place, is_accepted = REPLY.unpack(encoded)
         return cls(level, generation, version, entry_index, QueuePlace(place), is_accepted)
 

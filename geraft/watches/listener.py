@@ -7,8 +7,8 @@ occupies no thread in either process (runtime/reads/topic_waits.py).
 The request is a WAIT call with the topics, and with a log index that was committed before the caller read the state.
 The leader answers once a later entry has notified one of the topics. The leader keeps the most recently notified topics
 (RECENT_TOPICS_MAX), so an entry between the read and the request is not missed. The request ends after
-REQUEST_SECONDS_MAX or when the leader steps down, and needs the right to read the structure. A leader of an earlier
-release rejects it; applied.py then takes over.
+REQUEST_SECONDS_MAX or when the leader steps down, and needs the right to read the structure. If a rule for keys rejects
+it, the callers poll.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from typing import Any
 from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, Rejected
 from geraft.threads.native import fork_generation, fork_lock, monotonic
-from geraft.watches.applied import AppliedEntryListener
 from geraft.watches.notifications import wake
 from geraft.watches.topics import encode_topics
 
@@ -36,6 +35,8 @@ The limit exists because each open request counts as an unanswered call of the c
 """
 RETRY_SECONDS = 0.25
 """Time after a failed request during which no new request is sent, and callers poll instead."""
+REJECTED_SECONDS = 30.0
+"""The same time after a request that a rule for keys has rejected. It is long because rules seldom change."""
 
 
 class TopicListener:
@@ -55,7 +56,6 @@ class TopicListener:
         """The open requests. Maps each set of topics to the time at which its request counts as lost, and the log
         index after which the request waits."""
         self._retry_at = 0.0
-        self._by_entry = AppliedEntryListener(link)
 
     def listen(self, topics: frozenset[Hashable], after: int, seconds: float) -> bool:
         """Arrange for wake(topics) to be called once a log entry after the index `after` has notified one of the
@@ -67,9 +67,6 @@ class TopicListener:
         seconds: how long the caller is going to wait.
         """
         now = monotonic()
-        if self._by_entry.is_in_use:
-            self._by_entry.listen()
-            return True
         lost_at, asked_after = self._requests.get(topics, (0.0, 0))
         if now < lost_at and asked_after <= after:  # a request for later entries would miss those in between
             return True
@@ -96,10 +93,8 @@ class TopicListener:
         """Handle the leader's answer to a request, or the request's error, and wake the callers. Safe in any thread;
         never blocks."""
         self.index = 0 if error is not None else index  # the next leader may be one of a restored cluster
-        if isinstance(error, Rejected):  # a leader before release 0.3.0, or a rule for keys
-            self._by_entry.use()
-        elif error is not None:
-            self._retry_at = monotonic() + RETRY_SECONDS
+        if error is not None:
+            self._retry_at = monotonic() + (REJECTED_SECONDS if isinstance(error, Rejected) else RETRY_SECONDS)
         if self._requests.get(topics, (0.0, 0))[0] == lost_at:
             self._requests.pop(topics, None)
         wake(topics)  # last: a caller that has seen the request is woken

@@ -111,22 +111,11 @@ def wake(what: Hashable) -> None:
     _end(list(_waiting.pop(what, ())))
 
 
-def wake_all() -> None:
-    """Let all waiting callers of this process poll at once. Any thread."""
-    for what in list(_waiting):
-        wake(what)
-
-
 def _end(waits: list[_Wait]) -> None:
     if waiters := [waiter for wait in waits if (waiter := wait.take_waiter())]:
         from geraft.threads.waiters import finish
 
         finish(waiters, [None] * len(waiters))
-
-
-def waiting_count() -> int:
-    """Return the number of waiting callers in this process."""
-    return len(set().union(*list(_waiting.values())))
 
 
 def _prefixes_by_topic(topics: Iterable[Hashable]) -> dict[Hashable, list[KeyStart | None]]:

@@ -17,7 +17,7 @@ from opened_nodes import OpenedNodes
 pytest.importorskip("apsw", reason="the extra db installs it")
 
 from geraft import Config, FileRepository, opening
-from geraft.common.versions import REFERENCES_LEVEL
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.db import connect
 from geraft.pages.snapshots.references import open_stored_snapshot, split_reference
 from geraft.structures import Structures
@@ -97,7 +97,7 @@ def written_cluster(geraft: Command, place: Path) -> Iterator[tuple[OpenedNodes,
     history = History(place / "n3", place / "backup", [], [], {})
     with pytest.MonkeyPatch.context() as patch, closing(OpenedNodes(place, Structures, lambda id: CONFIG)) as nodes:
         patch.setattr("geraft.pages.files.appender.FILE_BLOCKS_MIN", 64)
-        wait_until("the level has risen", lambda: nodes.status("n3").feature_level >= REFERENCES_LEVEL)
+        wait_until("the level has risen", lambda: nodes.status("n3").feature_level >= FEATURE_LEVEL)
         with closing(connect(nodes["n3"], isolation_level=None)) as connection:
             connection.execute("CREATE TABLE notes (id INTEGER PRIMARY KEY, text)")
             for number in range(LAST + 1):

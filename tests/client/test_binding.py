@@ -57,7 +57,7 @@ def born(cluster_id: str, node_id: str, store_id: str, generation: int) -> pb.Cl
 @pytest.mark.parametrize(
     "earlier",
     [born("founded", "n2", "second", 0), born("recovered", "n2", "unknown", 6), answer("founded", "n2", "second")],
-    ids=["another cluster id", "the same cluster id", "an earlier release"],
+    ids=["another cluster id", "the same cluster id", "no birth"],
 )
 def test_rule_22_client_that_first_met_a_later_generation_refuses_an_earlier_one(earlier: pb.ClusterInfoRep) -> None:
     binding = FirstCluster()

@@ -24,7 +24,7 @@ from transport_harness import wait_until
 from geraft import kv
 from geraft.calls.requests import CallKind, Consistency, timeout_in_ms
 from geraft.client import Client
-from geraft.client.gateway import parse_seeds
+from geraft.client.cluster_view import parse_seeds
 from geraft.client.retry import exponential_pause
 from geraft.errors import (
     ConfigError,
@@ -369,7 +369,7 @@ import os, sys
 from geraft import Client
 from geraft.errors import NodeStopped
 from geraft.client.server_connections import ServerConnection
-ServerConnection.send_unary = lambda *_: False  # over gRPC, as to an earlier release
+ServerConnection.send_unary = lambda *_: False  # over gRPC, as to a server without frames
 client = Client("127.0.0.1:9", exactly_once=True)
 for ask in (lambda: client.apply(b"w", 0.1), lambda: client.status("127.0.0.1:9")):  # in frames, and over gRPC
     try:

@@ -16,9 +16,6 @@ from geraft.client import Client, cluster_view, gateway, poller
 from geraft.common.time_limits import time_limits
 from geraft.errors import ConfigError, GeraftError, NodeFull, NothingHappened, Unreachable
 from geraft.testing.cluster import free_addresses
-from geraft.transport.clients.call_server_frames import FramedCallService
-from geraft.transport.protocol.frames import FrameConnection
-from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.serving import port
 
 pytestmark = pytest.mark.slow
@@ -106,10 +103,7 @@ def lone_leader() -> Iterator[Peer]:
         yield node
 
 
-def test_leader_requests_share_the_call_connection_or_fall_back_to_grpc(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """An earlier release accepts calls in frames, and answers requests for the leader over gRPC only."""
+def test_leader_requests_share_the_call_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     connections: list[object] = []
     meet = port.Port._serve
     monkeypatch.setattr(port.Port, "_serve", lambda port, sock: connections.append(sock) or meet(port, sock))
@@ -120,17 +114,6 @@ def test_leader_requests_share_the_call_connection_or_fall_back_to_grpc(
     with lone_leader() as node, Client(node.address) as client:
         assert client.commit(b"x", 20) and len(connections) == 2  # reuses the connection
         assert all(asked(client) for _ in range(5)) and len(connections) == 2
-
-    def refuse(*_: object) -> None:
-        raise BadMessage("a connection begins with a hello, not with a frame of kind 18")
-
-    accept_hello = FrameConnection.accept_hello
-    monkeypatch.setattr(FramedCallService, "answer_cluster_info", refuse)
-    monkeypatch.setattr(FrameConnection, "accept_hello", lambda self, bytes_max, **_: accept_hello(self, bytes_max))
-    connections.clear()
-    with lone_leader() as node, Client(node.address) as client:
-        assert client.commit(b"x", 20) and all(asked(client) for _ in range(5))
-        assert len(connections) == 3  # a refused one, that of gRPC, and that of the calls
 
 
 def test_request_ends_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:

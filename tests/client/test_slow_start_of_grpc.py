@@ -36,7 +36,7 @@ def leader_and_follower(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[RaftN
         return list({**dict(channel_options(*arguments)), "grpc.min_reconnect_backoff_ms": 1000}.items())
 
     monkeypatch.setattr("geraft.transport.protocol.dialer.channel_options", connect_impatiently)
-    monkeypatch.setattr(ServerConnection, "send_unary", lambda *_: False)  # as with a node of an earlier release
+    monkeypatch.setattr(ServerConnection, "send_unary", lambda *_: False)  # as with a server without frames
     monkeypatch.setattr(grpc_server, "_grpc_server", make_slowly)
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     with ExitStack() as running:

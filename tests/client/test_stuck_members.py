@@ -169,21 +169,17 @@ OTHER = [pb.PeerStatus(address="127.0.0.1:2")]
 
 
 @pytest.mark.parametrize(
-    ("status", "waited_seconds", "leaves"),
+    ("status", "leaves"),
     [
-        pytest.param(pb.StatusRep(apply_error="stuck", peers=OTHER), 2.0, True, id="0.7.0, older than the read"),
-        pytest.param(pb.StatusRep(apply_error="stuck", peers=OTHER), 5.0, False, id="0.7.0, perhaps by the read"),
-        pytest.param(pb.StatusRep(peers=OTHER), 2.0, False, id="0.7.0, no stall"),
-        pytest.param(pb.StatusRep(apply_error="stuck", is_blocking_reads=False, peers=OTHER), 2.0, False, id="query"),
-        pytest.param(pb.StatusRep(is_blocking_reads=True), 2.0, False, id="only member"),
-        pytest.param(pb.StatusRep(is_blocking_reads=True, role="leader", peers=OTHER), 2.0, False, id="needed leader"),
+        pytest.param(pb.StatusRep(is_blocking_reads=True, peers=OTHER), True, id="stall"),
+        pytest.param(pb.StatusRep(peers=OTHER), False, id="no stall"),
+        pytest.param(pb.StatusRep(apply_error="stuck", is_blocking_reads=False, peers=OTHER), False, id="query"),
+        pytest.param(pb.StatusRep(is_blocking_reads=True), False, id="only member"),
+        pytest.param(pb.StatusRep(is_blocking_reads=True, role="leader", peers=OTHER), False, id="needed leader"),
     ],
 )
-def test_status_decides_whether_a_read_leaves(
-    monkeypatch: pytest.MonkeyPatch, status: pb.StatusRep, waited_seconds: float, leaves: bool
-) -> None:
-    monkeypatch.setattr(stuck_members, "monotonic", lambda: waited_seconds)
+def test_status_decides_whether_a_read_leaves(status: pb.StatusRep, leaves: bool) -> None:
     with closing(ClusterView(("127.0.0.1:1",))) as view:
         gateway: Any = SimpleNamespace(view=view, requests=SimpleNamespace(ask=lambda *_: status))
-        assert stuck_members.should_leave(gateway, "127.0.0.1:1", 0.0, 10.0, may_leave_leader=False) is leaves
+        assert stuck_members.should_leave(gateway, "127.0.0.1:1", 10.0, may_leave_leader=False) is leaves
         assert view.is_stuck("127.0.0.1:1") is leaves

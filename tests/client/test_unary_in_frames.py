@@ -128,7 +128,9 @@ def test_roles_are_those_of_grpc(tmp_path: Path, over_socket: bool) -> None:
                 ask(stranger)
 
 
-def test_earlier_release_is_asked_over_grpc(node: Peer, over_grpc: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_that_declines_frames_is_asked_over_grpc(
+    node: Peer, over_grpc: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     hellos = []
 
     def answer_with_leader(service: object, connection: Any, *_: object) -> None:

@@ -32,7 +32,7 @@ def endless_leases(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def asking_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each linearizable query of this process asks its node, as it does in a cluster with several voters."""
-    monkeypatch.setattr("geraft.node.sole_voter_reader.IS_AVAILABLE", False)
+    monkeypatch.setattr("geraft.node.sole_voter_reader.SoleVoterReader.read", lambda _: None)
 
 
 @pytest.fixture

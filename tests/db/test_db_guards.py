@@ -25,7 +25,7 @@ from geraft.db.state import READY
 from geraft.db.vfs import AttachedJournal, DatabaseFile
 from geraft.db.write_lease import IN_LOG, IN_MEMORY, WAITING, WriteLease
 from geraft.errors import NoLeader, OutcomeUnknown
-from geraft.pages.commands import NO_TOKEN, Kind, Reply, decode_request, encode_request
+from geraft.pages.commands import NO_TOKEN, Kind, QueuePlace, Reply, decode_request, encode_request
 from geraft.pages.deltas import EMPTY_PAGE
 from geraft.pb import geraft_pb2 as pb
 from geraft.watches.notifications import wait_for
@@ -159,16 +159,19 @@ def test_writer_without_a_timeout_releases_the_lease_of_a_newer_version(
 
 
 def test_writer_that_has_lost_its_place_in_the_log_queues_again(connect: Connect) -> None:
-    holder, waiting = connect(), connect()
-    holder._link._acquire_in_log(held := WriteLease(holder._link.name), 0)
+    link = connect()._link
+    held, waiting = WriteLease(link.name), WriteLease(link.name)
+    link._acquire_in_log(held, 0)
 
     def lose_place_and_wait(*arguments: Any, **options: Any) -> Any:
-        lose_lease(waiting)
-        holder._link.release(held)
+        link._write(Kind.RELEASE, waiting)
+        link.release(held)
         return wait_for(*arguments, **options)
 
-    with patch("geraft.db.link.wait_for", lose_place_and_wait), patch("geraft.db.link.QUEUE_LEVEL", math.inf):
-        assert rows(waiting, "UPDATE t SET v = v + 1 RETURNING v") == [(1,)]
+    with patch("geraft.db.link.wait_for", side_effect=lose_place_and_wait) as wait:
+        assert link._acquire_in_log(waiting, 60).place is QueuePlace.HOLDER
+    wait.assert_called_once()
+    link.release(waiting)
 
 
 @pytest.mark.parametrize("is_logged", [False, True])

@@ -21,7 +21,6 @@ import geraft.db
 from geraft.calls.web_requests import request_block
 from geraft.db import Connection
 from geraft.db.adapter.cursor import BATCH_ROWS
-from geraft.pages.commands import DATABASES_LEVEL
 from geraft.pages.files.store import PageStore
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
@@ -64,7 +63,6 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stores]:
 
         leader, _, follower = map(open_node, members)
         wait_until("n1 leads", lambda: leader.node.status().role == "leader")
-        wait_until("the level has risen", lambda: leader.node.status().feature_level >= DATABASES_LEVEL)
         with closing(geraft.db.connect(leader)) as connection:
             connection.executescript(SCHEMA)
         yield Stores(leader, follower, open_node("n3", "attach"), directory / "n3")

@@ -26,9 +26,10 @@ import geraft
 import geraft.db
 from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.db import Connection, Locked, TransactionAborted, kept_lease
 from geraft.db.link import DatabaseLink
-from geraft.db.write_lease import IN_LOG, UNCONFIRMED, WriteLease
+from geraft.db.write_lease import UNCONFIRMED, WriteLease
 from geraft.errors import (
     AccessDenied,
     ConfigError,
@@ -42,7 +43,7 @@ from geraft.errors import (
 )
 from geraft.kv import KeyValueApp
 from geraft.node.attached_routes import AttachedRoute
-from geraft.pages.commands import QUEUE_LEVEL, decode_commit
+from geraft.pages.commands import decode_commit
 from geraft.pages.leases import local_writers, write_leases
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.sessions import SessionTable
@@ -137,7 +138,7 @@ def test_expired_session_fails_neither_the_holder_nor_the_next_writer(
 def test_leases_in_the_log_and_in_memory_take_turns(
     store: Any, name: str, connect: Connect, pool: ThreadPoolExecutor
 ) -> None:
-    """A process of 0.3.0 has its lease in the log."""
+    """A large transaction has its lease in the log."""
     holder, link, logged = connect(), connect()._link, WriteLease(name)
     holder.executescript("BEGIN; UPDATE t SET v = 1")
     granted = pool.submit(link._acquire_in_log, logged, 30)
@@ -180,23 +181,10 @@ def test_late_renewal_does_not_revive_a_lease(connect: Connect, ending: str) -> 
 def test_commit_goes_to_the_leader_if_its_node_is_silent(at_home: Exception, at_leader: Any, outcome: Any) -> None:
     route = Mock(attempt_at_home=Mock(side_effect=at_home), attempt=Mock(side_effect=[at_leader]))
     try:
-        found = AttachedRoute.attempt_from_home(route, CallKind.APPLY, b"", None, monotonic() + 60)
+        found = AttachedRoute.attempt_at_home_or_leader(route, CallKind.APPLY, b"", None, monotonic() + 60)
     except GeraftError as error:
         found = type(error)
     assert found == outcome
-
-
-def test_writers_queue_in_the_log_until_the_level_rises(tmp_path: Path, pool: ThreadPoolExecutor) -> None:
-    config = geraft.Config(feature_level_max=QUEUE_LEVEL - 1)
-    with geraft.open(tmp_path, Structures, **LONE, config=config) as store, ExitStack() as stack:
-        holder, waiting = (stack.enter_context(closing(geraft.db.connect(store, **ANY_THREAD))) for _ in range(2))
-        holder.executescript("CREATE TABLE t AS SELECT '' AS v; BEGIN; UPDATE t SET v = 'a'")
-        done = pool.submit(waiting.execute, APPEND, ("b",))
-        wait_until("the writer waits", lambda: status(store, "default").waiting_writers == 1)
-        assert holder._lease.location is IN_LOG
-        holder.commit()
-        done.result()
-        assert rows(holder) == [("ab",)]
 
 
 # Invalid calls
@@ -601,7 +589,7 @@ def test_holder_and_the_order_of_writers_survive_a_change_of_the_leader(
             id: stack.enter_context(geraft.open(tmp_path / id, Structures, id=id, members=members)) for id in members
         }
         leader = stores.pop(stores["n1"].node.wait_for_leader(30))
-        wait_until("the level has risen", lambda: leader.node.status().feature_level >= QUEUE_LEVEL)
+        wait_until("the level has risen", lambda: leader.node.status().feature_level == FEATURE_LEVEL)
         one, other = stores.values()
         holder = stack.enter_context(closing(geraft.db.connect(one, **ANY_THREAD)))
         holder.executescript("CREATE TABLE t AS SELECT '' AS v; BEGIN; UPDATE t SET v = 'a'")

@@ -25,7 +25,7 @@ import geraft
 import geraft.db
 from geraft.errors import GeraftError
 from geraft.frameworks.cache_reader import CacheReader
-from geraft.node.lease_path import lease_path_of
+from geraft.node.sole_voter_reader import lease_path_of
 from geraft.opening import storage_in
 from geraft.runtime.reads import sole_voter
 from geraft.storage.lease_file import LeaseFileReader

@@ -154,7 +154,7 @@ def test_new_copies_rarely_scan_the_folder_and_keep_the_limit(site: Site, monkey
     assert scan.call_count == 3  # at the first copy, and then once for every 20 evictions
 
 
-def test_copy_that_an_earlier_release_adds_counts_towards_the_limit(site: Site) -> None:
+def test_copy_that_the_ledger_lacks_counts_towards_the_limit(site: Site) -> None:
     first = site.add("first")
     (site.folder / "id").mkdir()
     (site.folder / "id" / "name").write_bytes(b"")

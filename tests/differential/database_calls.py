@@ -11,8 +11,9 @@ from typing import Any
 from differential.entries import Finding, contrast
 from differential.reference import Reference
 from differential.structure_calls import StructureCalls
+from geraft.common.level_rules import RULES
 from geraft.objects.calls import read_answer
-from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, MARK, NO_TOKEN, Kind, QueuePlace, Reply, encode_request
+from geraft.pages.commands import COMMIT_HEAD, MARK, NO_TOKEN, Kind, QueuePlace, Reply, encode_request
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_whole
 from geraft.pages.files.names import store_prefix
 from geraft.pages.files.open_files import OpenFiles
@@ -74,7 +75,7 @@ class DatabaseCalls:
     def __call__(self) -> None:
         random, reference = self.random, self.reference
         # Below their level the commands are invalid bytes, and a log that begins with those gets no snapshots.
-        share = 0.7 if reference.level >= DATABASES_LEVEL else 0.05 if len(reference.log) > 100 else 0
+        share = 0.7 if RULES[reference.level].databases else 0.05 if len(reference.log) > 100 else 0
         if random.random() >= share:
             self._call_structures()
             return
@@ -92,9 +93,9 @@ class DatabaseCalls:
         reference = self.reference
         reply = reference.machine.outcome(reference.write(encode_request(kind, name, transaction.token, body)))
         if not isinstance(reply, Reply):
-            self._expect(reference.level < DATABASES_LEVEL, f"a valid command gets {reply!r}")
+            self._expect(not RULES[reference.level].databases, f"a valid command gets {reply!r}")
             return False
-        self._expect(reference.level >= DATABASES_LEVEL, "a command is applied below its feature level")
+        self._expect(RULES[reference.level].databases, "a command is applied below its feature level")
         has_pages = kind in (Kind.STAGE, Kind.COMMIT)
         reference.count(kind.name.lower(), reply.is_accepted if has_pages else None)
         if reply.place is QueuePlace.ABSENT and (kind in (Kind.COMMIT, Kind.RELEASE) or self.random.random() < 0.5):

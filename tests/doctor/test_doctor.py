@@ -340,7 +340,7 @@ def test_sqlite_versions_with_the_wal_reset_bug_are_found(version: tuple[int, ..
     assert all("WAL-reset bug" in finding.message and not finding.serious for finding in found)
 
 
-def test_json_has_the_keys_of_released_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_has_stable_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     finding = Finding("disk", "it is full", "delete files", serious=False)
     monkeypatch.setattr("geraft.cli.doctor._collect_findings", lambda *args, **options: iter([finding]))
     printed = CliRunner().invoke(main, ["doctor", "--json"]).stdout

@@ -85,7 +85,6 @@ HARMLESS = {
     "a learner": [node("n3", membership="learner")],
     "a second address": [node("n3", address="alias:1")],
     "a member that is down": [REFUSING, failed()],
-    "an earlier release": [node("n3", run_id="", generation=0)],
     "nothing applied yet": [node("n3", identity="", generation=0)],
     "restored, before the election": [node("n3", term=1, generation=0)],
     "a removed node": [node("n4", membership="removed", vote_error="not confirmed")],

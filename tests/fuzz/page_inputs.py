@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.objects.app import ObjectApp
-from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, encode_request, is_database_request
+from geraft.pages.commands import COMMIT_HEAD, NO_TOKEN, Kind, encode_request, is_database_request
 from geraft.pages.deltas import EMPTY_PAGE, encode_difference
 from geraft.pages.snapshots.stream import decode_snapshot
 from geraft.simple import to_raft_app
@@ -27,7 +28,7 @@ def _app_with_a_writer() -> Iterator[Any]:
     app: Any = to_raft_app(ObjectApp(Structures))
     try:
         app.install_snapshot(None)
-        app.feature_level_raised(DATABASES_LEVEL)
+        app.feature_level_raised(FEATURE_LEVEL)
         app.process_write(encode_request(Kind.ACQUIRE, "a", TOKEN), 1)
         yield app
     finally:

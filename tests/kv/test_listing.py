@@ -1,4 +1,4 @@
-"""Lists of keys in pages: their size, what they cost beside writes, and members of earlier releases."""
+"""Lists of keys in pages: their size, and what they cost beside writes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from geraft.kv import KeyValueApp, decode_pairs, delete, list_pairs, put, read_pairs
 from geraft.kv.key_index import KeyIndex
-from geraft.kv.listing import KEYS_FIRST, PAGE_BYTES, PAGE_KEYS, read_page
+from geraft.kv.listing import PAGE_BYTES, PAGE_KEYS, read_page
 from geraft.pb import kv_pb2 as pb
 
 pytestmark = pytest.mark.slow
@@ -30,15 +30,6 @@ class Store:
         answer = self.app.process_read(request)
         self.sizes.append(len(answer))
         return answer
-
-
-class EarlierStore(Store):
-    """Does not know the fields that 0.1.0 did not have."""
-
-    def read(self, request: bytes) -> bytes:
-        query = pb.Query.FromString(request)
-        query.list.ClearField("bytes_max")
-        return super().read(query.SerializeToString())
 
 
 @pytest.fixture
@@ -103,19 +94,17 @@ def test_an_interrupted_list_loses_no_key(monkeypatch: pytest.MonkeyPatch) -> No
     assert [key for key, _ in read_pairs(store)] == ["a", "b"]
 
 
-@pytest.mark.parametrize("kind", [Store, EarlierStore])
-def test_any_number_of_large_values_is_listed(kind: type[Store]) -> None:
-    store = kind()
+def test_any_number_of_large_values_is_listed() -> None:
+    store = Store()
     store.put(*(f"photo-{number:03}" for number in range(100)), value=bytes(100_000))
     found = list(read_pairs(store, "photo-"))
     assert [key for key, _ in found] == [f"photo-{number:03}" for number in range(100)]
-    assert max(store.sizes) < (PAGE_BYTES + 110_000 if kind is Store else (KEYS_FIRST + 1) * 100_000)
+    assert max(store.sizes) < PAGE_BYTES + 110_000
 
 
-@pytest.mark.parametrize("kind", [Store, EarlierStore])
-@pytest.mark.parametrize("count", [0, 1, KEYS_FIRST, KEYS_FIRST + 1, PAGE_KEYS, 2 * PAGE_KEYS + 1])
-def test_a_list_can_end_and_go_on_at_any_key(kind: type[Store], count: int) -> None:
-    store = kind()
+@pytest.mark.parametrize("count", [0, 1, PAGE_KEYS - 1, PAGE_KEYS, 2 * PAGE_KEYS + 1])
+def test_a_list_can_end_and_go_on_at_any_key(count: int) -> None:
+    store = Store()
     keys = [f"{number:04}" for number in range(count)]
     store.put("", *keys)
     assert [key for key, _ in read_pairs(store)] == ["", *keys]
@@ -132,7 +121,7 @@ def test_a_page_tells_whether_another_one_follows() -> None:
     assert read_page(store.read, "d") == ([], None)
 
 
-def test_clients_of_earlier_releases_get_all_keys_in_one_answer() -> None:
+def test_query_without_limits_gets_all_keys_in_one_answer() -> None:
     store = Store()
     store.put(*map(str, range(5000)))
     assert len(decode_pairs(store.read(pb.Query(list=pb.List()).SerializeToString()))) == 5000

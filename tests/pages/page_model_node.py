@@ -14,7 +14,7 @@ from zlib import crc32
 
 from page_model import NAMES, Database, History, Pages
 
-from geraft.common.versions import REFERENCES_LEVEL
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.files import DiskSpace
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Reply
@@ -183,7 +183,7 @@ class ModelNode:
 
     def install(self, index: int) -> None:
         self.app.install_snapshot(index or None)
-        self.app.feature_level_raised(REFERENCES_LEVEL)
+        self.app.feature_level_raised(FEATURE_LEVEL)
         self.applied = index
         self._released.clear()
 
@@ -271,7 +271,7 @@ class ModelNode:
 def _empty_structures() -> list[bytes]:
     app: Any = to_raft_app(ObjectApp(Structures))
     app.install_snapshot(None)
-    app.feature_level_raised(REFERENCES_LEVEL)
+    app.feature_level_raised(FEATURE_LEVEL)
     return list(app.begin_chunks(1)())
 
 

@@ -47,7 +47,7 @@ MUTATIONS = (
     Mutation(
         "a version is confirmed below the feature level of the queue",
         "app.py",
-        " == TOKEN_BYTES and self.app.context.feature_level >= QUEUE_LEVEL",
+        " == TOKEN_BYTES and self.app.context.rules.release_with_token",
         " == TOKEN_BYTES",
         ("test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_on",),
     ),
@@ -61,7 +61,7 @@ MUTATIONS = (
     Mutation(
         "a dropped database makes room below the feature level of the queue",
         "app.py",
-        "DROPPED_MAX if self.app.context.feature_level >= QUEUE_LEVEL else 0",
+        "DROPPED_MAX if self.app.context.rules.dropped_databases_are_free else 0",
         "DROPPED_MAX",
         ("test_rule_18_dropped_database_makes_room_only_from_the_feature_level_of_the_queue_on",),
     ),

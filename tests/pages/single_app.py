@@ -11,11 +11,11 @@ from typing import Any
 from unittest.mock import patch
 
 from geraft.app import LogTime
-from geraft.common.versions import REFERENCES_LEVEL
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import StorageCorrupt
 from geraft.objects.app import ObjectApp
 from geraft.pages.app import DatabasesApp, FileNeeds
-from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, Reply, encode_request
+from geraft.pages.commands import COMMIT_HEAD, NO_TOKEN, Kind, Reply, encode_request
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.files.names import MARKER_SUFFIX, data_path, store_prefix
 from geraft.pages.files.open_files import ENTRY
@@ -91,7 +91,7 @@ def damage_page(directory: Path, number: int = 1, name: str = NAME) -> Path:
 
 
 class SingleApp:
-    """refers: whether snapshots refer to the data files, as in a cluster of three voters at REFERENCES_LEVEL.
+    """refers: whether snapshots refer to the data files, as in a cluster of three voters.
 
     log: the commands, from index 1 on.
     level: the feature level of the next start.
@@ -100,7 +100,7 @@ class SingleApp:
 
     def __init__(self, directory: Path, *, refers: bool = False) -> None:
         self.directory = directory
-        self.level = REFERENCES_LEVEL if refers else DATABASES_LEVEL
+        self.level = FEATURE_LEVEL
         self.voter_count = 3 if refers else 1
         self.log: list[bytes] = []
         self.app: Any = None

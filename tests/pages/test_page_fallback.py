@@ -20,7 +20,7 @@ import geraft
 import geraft.db
 from geraft.cli.recover import ACCEPT
 from geraft.cli.recover import recover as recover_command
-from geraft.common.versions import REFERENCES_LEVEL
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import RecoveryRefused, StorageCorrupt
 from geraft.pages.app import DatabasesApp
 from geraft.pages.extension import DatabasesExtension
@@ -58,7 +58,7 @@ def no_cleaning() -> Iterator[None]:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> StoppedCluster:
     directory = tmp_path_factory.mktemp("fallback")
     with closing(OpenedNodes(directory, Structures, lambda _: CONFIG)) as nodes:
-        wait_until("the level has risen", lambda: nodes.status().feature_level >= REFERENCES_LEVEL)
+        wait_until("the level has risen", lambda: nodes.status().feature_level >= FEATURE_LEVEL)
         for table in TABLES:
             query(nodes["n1"], f"CREATE TABLE [{table}] AS SELECT 'row ' || '{table}' AS value")
             index = nodes["n1"].node.read_index()

@@ -1,10 +1,9 @@
-"""Page stores on real nodes: restarts, repairs, references, the state check, the feature level."""
+"""Page stores on real nodes: restarts, repairs, references, the state check."""
 
 from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -20,9 +19,8 @@ from single_app import damage_page, data_files, is_reference, prefix_of, read_pa
 import geraft
 import geraft.db
 from geraft import signals
-from geraft.common.versions import REFERENCES_LEVEL
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import GeraftError
-from geraft.pages.commands import DATABASES_LEVEL
 from geraft.pages.files.names import root_path
 from geraft.pages.files.store import PageStore
 from geraft.structures import Structures
@@ -83,7 +81,7 @@ def wait_until_settled(nodes: OpenedNodes) -> None:
             nodes["n1"].node.transfer_leadership("n1")  # its priority would take seconds
         states = {(one.leader_id, one.last_applied, one.state_error, one.apply_error) for one in statuses}
         is_even = states == {("n1", nodes.status().last_log_index, "", "")}
-        return is_even and all(one.feature_level >= REFERENCES_LEVEL for one in statuses)
+        return is_even and all(one.feature_level >= FEATURE_LEVEL for one in statuses)
 
     wait_until("the cluster is settled", is_settled)
 
@@ -181,7 +179,7 @@ def test_commits_that_the_page_store_has_lost_come_from_snapshot_and_log(one: Op
 
 def test_damaged_page_reaches_no_answer_commit_or_snapshot_and_a_restart_repairs_it(one: OpenedNodes) -> None:
     index = one["n1"].node.take_snapshot()
-    assert one.status().feature_level >= REFERENCES_LEVEL and not is_reference(one.directory / "n1", index)
+    assert one.status().feature_level >= FEATURE_LEVEL and not is_reference(one.directory / "n1", index)
     write(one, "INSERT INTO t VALUES (2)")
     damage(one, "n1")
     before = one.status().databases
@@ -395,31 +393,3 @@ def test_dead_space_of_the_kept_references_leads_to_snapshots_that_free_it(three
         write(three, "DROP TABLE large; VACUUM")
         with patch("geraft.pages.upkeep.DEAD_BYTES_MIN", 100_000):
             wait_until("the files are deleted", write_until_freed)
-
-
-# The feature level
-
-
-def test_nothing_is_written_below_the_feature_level(tmp_path: Path) -> None:
-    with start_nodes(tmp_path, 1, feature_level_max=DATABASES_LEVEL - 1) as nodes:
-        node = nodes["n1"].node
-        wait_until("the level has risen", lambda: nodes.status().feature_level == DATABASES_LEVEL - 1)
-        last_index = nodes.status().last_log_index
-        with pytest.raises(sqlite3.NotSupportedError, match="feature level"):
-            write(nodes, SCHEMA)
-        assert nodes.status().last_log_index == last_index
-        assert not (tmp_path / "n1" / "databases").exists()
-        node.raft_node.tune(feature_level_max=0)
-        wait_until("the level has risen", lambda: nodes.status().feature_level >= DATABASES_LEVEL)
-        write(nodes, SCHEMA)
-        assert values(nodes) == ["first value"]
-
-
-def test_first_write_waits_for_the_feature_level_of_a_new_cluster(tmp_path: Path) -> None:
-    with start_nodes(tmp_path, 1, feature_level_max=1) as nodes:
-        # As a leader that learns what the members support a moment after its election.
-        raising = threading.Timer(0.3, nodes["n1"].node.raft_node.tune, kwargs={"feature_level_max": 0})
-        raising.start()
-        write(nodes, SCHEMA)
-        raising.join()
-        assert values(nodes) == ["first value"]

@@ -31,14 +31,13 @@ from single_app import (
 )
 
 from geraft.common.platform import sync_file
-from geraft.common.versions import REFERENCES_LEVEL
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import Refused, SnapshotFailed, StorageCorrupt
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import (
     COMMIT_HEAD,
     DROPPED,
     LEASE_SECONDS,
-    QUEUE_LEVEL,
     TOKEN_BYTES,
     Kind,
     decode_commit,
@@ -104,25 +103,29 @@ def test_rule_25_staged_pages_belong_to_the_holder_alone() -> None:
 
 
 def test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_on() -> None:
-    """A member of 0.3.0 refuses such an entry, so all members must refuse it below that level."""
+    """Logs of level 3 refuse such an entry."""
     with single_app() as node:
+        node.level = 3
+        node.restart()
         node.commit_in_turn("ab")
         with pytest.raises(Refused, match="this is no command of a database: its body does not fit its kind"):
             node.write(Kind.RELEASE, "s", token("b"))
-        node.app.feature_level_raised(QUEUE_LEVEL)
+        node.app.feature_level_raised(4)
         assert [node.write(Kind.RELEASE, "s", token(base)).is_accepted for base in "ab"] == [False, True]
 
 
 def test_rule_18_dropped_database_makes_room_only_from_the_feature_level_of_the_queue_on() -> None:
-    """A member of 0.3.0 counts it, and refuses the new one."""
+    """Logs of level 3 count it, and refuse the new one."""
     dropping, new = DROPPED.ljust(TOKEN_BYTES), encode_request(Kind.ACQUIRE, "new", token("n"))
     with single_app() as node, patch("geraft.pages.app.DATABASES_MAX", 1):
+        node.level = 3
+        node.restart()
         node.commit_in_turn("a")
         body = COMMIT_HEAD.pack(1, token("a"), 1, 0) + encode_whole(1, page("d"))
         node.app.process_write(encode_request(Kind.COMMIT, NAME, dropping, body), 3)
         with pytest.raises(Refused, match="a cluster may have 1 databases"):
             node.app.process_write(new, 4)
-        node.app.feature_level_raised(QUEUE_LEVEL)
+        node.app.feature_level_raised(4)
         node.app.process_write(new, 5)
         assert [database.name for database in node.app.database_statuses()] == ["new"]
 
@@ -667,10 +670,10 @@ def test_rule_34_truncated_file_gets_no_reference() -> None:
 
 @pytest.mark.parametrize(
     ("level", "voter_count", "refers"),
-    [(REFERENCES_LEVEL, 3, True), (REFERENCES_LEVEL - 1, 3, False), (REFERENCES_LEVEL, 2, False)],
+    [(5, 3, True), (4, 3, False), (5, 2, False)],
 )
 def test_rule_34_reference_needs_its_feature_level_and_three_voters(level: int, voter_count: int, refers: bool) -> None:
-    """0.4.0 can't read a reference, and a small cluster needs its snapshots as a second copy."""
+    """A state of level 4 has only full snapshots, and a small cluster needs its snapshots as a second copy."""
     with single_app() as node:
         node.level = level
         node.voter_count = voter_count
@@ -689,7 +692,7 @@ def test_rule_34_repository_of_the_user_gets_no_reference() -> None:
         app.keep_beside(str(node.directory / "snapshots"))
         app.allow_references(lambda: 3)
         app.install_snapshot(None)
-        app.feature_level_raised(REFERENCES_LEVEL)
+        app.feature_level_raised(FEATURE_LEVEL)
         node.commit_in_turn("a")
         assert page("a") in b"".join(app.repository.open(node.take_snapshot()))
 
@@ -698,7 +701,7 @@ def test_rule_34_wrapped_app_makes_no_reference() -> None:
     """The wrapper may change the bytes of a snapshot, so their checksum does not follow from the map."""
     for is_wrapped in (False, True):
         with single_app() as node:
-            node.app.feature_level_raised(REFERENCES_LEVEL)
+            node.app.feature_level_raised(FEATURE_LEVEL)
             view = Mock(raft=Mock(count_voters=lambda: 3), wall_clock=float)
             DatabasesExtension(node.app, object() if is_wrapped else node.app).on_start(view)
             node.commit_in_turn("a")

@@ -125,7 +125,7 @@ def test_node_runs_with_the_longest_times() -> None:
 @pytest.mark.parametrize(
     "settings",
     [
-        {"command_bytes_max": 100 * 2**20, "message_bytes_max": 256 * 2**20},  # its defaults
+        {"command_bytes_max": 100 * 2**20, "message_bytes_max": 256 * 2**20},
         {"message_bytes_max": 2**30, "command_bytes_max": 2**20},
         {"heartbeat_interval_seconds": 0.002, "election_timeout_seconds": 0.01},
         {"phi_threshold": 0.5},
@@ -138,7 +138,7 @@ def test_node_runs_with_the_longest_times() -> None:
         {"session_answer_bytes_max": 200 * 2**20},
     ],
 )
-def test_node_runs_with_extreme_settings_of_the_first_release(settings: dict[str, Any]) -> None:
+def test_node_runs_with_extreme_settings(settings: dict[str, Any]) -> None:
     app = to_raft_app(KeyValueApp(), MemoryRepository())
     config = Config(**settings)
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": "127.0.0.1:0"}, config=config) as node:

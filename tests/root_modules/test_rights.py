@@ -16,7 +16,7 @@ from geraft.objects.calls import pack_batch, pack_call, seal_method
 from geraft.objects.methods import command
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.cluster_state import ClusterState, admin_act_command, restored_cluster_state
-from geraft.replicated.sessions import SessionAnswer, SessionLimits, expire_sessions_command, open_session_command
+from geraft.replicated.sessions import expire_sessions_command
 from geraft.rights import (
     EVERYBODY,
     PREFIXES_MAX,
@@ -204,18 +204,6 @@ def test_session_names_are_unpredictable() -> None:
 
 def test_access_denied_is_final() -> None:
     assert issubclass(AccessDenied, Rejected)
-
-
-def test_earlier_release_ignores_an_admin_act() -> None:
-    """Members of both releases can form one cluster. Here the command has only the fields that the earlier release
-    reads."""
-    record = pb.SessionCommand.FromString(admin_act_command(pb.AdminAct(who="ann", did="it").SerializeToString()))
-    record.ClearField("act")
-    table = ClusterState()
-    table.apply(1, open_session_command(SessionLimits()), lambda command, index: b"")
-    before = table.encode()
-    assert table.apply(2, record.SerializeToString(), lambda command, index: b"") == SessionAnswer(2)
-    assert table.encode() == before
 
 
 def test_refused_renewal_in_groups_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -19,8 +19,6 @@ from geraft.app import MakeSnapshot
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.security.at_rest import EncryptedRepository
 from geraft.simple import (
-    CHUNK_BYTES,
-    UNSYNCED_BYTES_MAX,
     FileRepository,
     FsspecRepository,
     MemoryRepository,
@@ -29,6 +27,7 @@ from geraft.simple import (
     to_raft_app,
 )
 from geraft.storage import SqliteStorage
+from geraft.storage.snapshot_repositories import CHUNK_BYTES, UNSYNCED_BYTES_MAX
 
 
 class Sum(SimpleRaftApp):

@@ -27,7 +27,7 @@ from geraft.common.time_limits import time_limits
 from geraft.core import replication
 from geraft.db.link import DatabaseLink
 from geraft.doctor.survival import Survival, survival_of
-from geraft.errors import AccessDenied, Rejected
+from geraft.errors import AccessDenied
 from geraft.kv import KeyValueApp, put
 from geraft.names import split_address
 from geraft.runtime.reports.recent_commits import RecentCommits
@@ -171,12 +171,11 @@ def test_probes_share_a_running_read_and_its_result(monkeypatch: pytest.MonkeyPa
     assert shared.failure_of(read) == "failure 2"
 
 
-@pytest.mark.parametrize(("error", "is_ready"), [(Rejected("unknown call"), True), (AccessDenied("web1:7001"), False)])
-def test_only_a_leader_without_the_call_is_excused(error: Exception, is_ready: bool) -> None:
+def test_rejected_read_fails_without_naming_the_address() -> None:
     def ask_index(*_: Any) -> int:
-        raise error
+        raise AccessDenied("web1:7001")
 
-    assert why_not_current(ask_index, math.inf) == ("" if is_ready else "the leader has not answered a current read")
+    assert why_not_current(ask_index, math.inf) == "the leader has not answered a current read"
 
 
 @pytest.mark.real_limits

@@ -8,7 +8,7 @@ import pytest
 
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.security.at_rest import HEAD_BYTES, TAG_BYTES, EncryptedRepository
-from geraft.simple import CHUNK_BYTES, MemoryRepository
+from geraft.storage.snapshot_repositories import CHUNK_BYTES, MemoryRepository
 
 OLD, NEW = b"o" * 32, b"n" * 32
 SNAPSHOT = bytes(range(256)) * (3 * CHUNK_BYTES // 256)

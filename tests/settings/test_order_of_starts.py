@@ -167,7 +167,6 @@ SAVES, COMMAND = {"has_backup": True}, {"lasting_after_seconds": COMMAND_SECONDS
         ({}, SITE, False),
         (URL, SITE | SAVES | COMMAND, False),
         (URL | COMMAND, SITE | SAVES, False),
-        ({"has_backup": None}, SITE | SAVES, False),
         (URL, SITE | SAVES | {"failure": "StorageFailed"}, False),
         (URL | {"abilities": frozenset({"command a", "command b"})}, SITE | SAVES, False),
     ],

@@ -44,10 +44,11 @@ from writers_clients import Transaction, Writer
 from writers_nodes import EMPTY_PAGES, DatabaseServer, MemoryStore
 
 from geraft.calls.requests import CallKind
+from geraft.common.level_rules import RULES
 from geraft.core import read_leases
 from geraft.core.events import ReadLeaseWanted
 from geraft.core.messages import AppendEntries, PeerMessage
-from geraft.pages.commands import LEASE_SECONDS, NO_TOKEN, QUEUE_LEVEL, Kind, decode_request
+from geraft.pages.commands import LEASE_SECONDS, NO_TOKEN, Kind, decode_request
 from geraft.pages.leases.local_writers import LocalWriters
 from geraft.pages.leases.write_leases import WriteLeaseHandler
 from geraft.pages.leases.write_queue import WriteQueue
@@ -123,7 +124,7 @@ class WritersSimulation(cluster.Simulation):
         servers, writers = self.servers.values(), self.writers
         for server in servers:
             server.start(self.settings)
-        self.wait_until(lambda: "no queue" * any(one.store.context.feature_level < QUEUE_LEVEL for one in servers), 20)
+        self.wait_until(lambda: "low level" * any(one.store.context.rules is not RULES[-1] for one in servers), 20)
         if self.seed % 3 == 2:
             self._want_read_leases()
         for writer in writers:

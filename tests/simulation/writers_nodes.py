@@ -13,12 +13,13 @@ from unittest.mock import patch
 
 from geraft.app import LogTime, MakeSnapshot
 from geraft.calls.requests import Call
+from geraft.common.level_rules import RULES
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.messages import PeerMessage
 from geraft.core.settings import Settings
 from geraft.errors import NoLeader
 from geraft.objects.app import ObjectApp
 from geraft.pages.app import DatabasesApp
-from geraft.pages.commands import QUEUE_LEVEL
 from geraft.pages.deltas import EMPTY_PAGE, Delta
 from geraft.pages.extension import DatabasesExtension
 from geraft.pages.state import DatabaseState, Head
@@ -40,7 +41,7 @@ class MemoryStore(SimpleRaftApp):
     _geraft_user_class = ObjectApp(Structures)._geraft_user_class
 
     def __init__(self) -> None:
-        self.context = SimpleNamespace(feature_level=1, elapsed_seconds=0.0, generation=0)
+        self.context = SimpleNamespace(feature_level=1, rules=RULES[1], elapsed_seconds=0.0, generation=0)
         self.databases: dict[str, DatabaseState] = {}
         self.stores = {NAME: self}
         self.restore(None)
@@ -74,7 +75,7 @@ class MemoryStore(SimpleRaftApp):
         self.context.elapsed_seconds = time.elapsed_seconds
 
     def feature_level_raised(self, level: int) -> None:
-        self.context.feature_level = level
+        self.context.feature_level, self.context.rules = level, RULES[level]
 
     def snapshot(self) -> bytes:
         records = {name: database.to_record() for name, database in self.databases.items()}
@@ -119,7 +120,7 @@ class DatabaseParts(parts.SimulatedParts):
         node.store = MemoryStore()
         app = MemoryDatabases(node.world, node.store, node.repository)
         with patch.object(parts, "to_raft_app", lambda *_: app):
-            super().__init__(node, referee, replace(settings, level_allowed=QUEUE_LEVEL))
+            super().__init__(node, referee, replace(settings, level_allowed=FEATURE_LEVEL))
 
     def _state_is(self, snapshot: Any) -> None:
         self.applied_index = snapshot.index
@@ -140,7 +141,7 @@ class DatabaseServer(server.SimulatedServer):
         park([call for call in calls if call.wait_for_leader])
 
     def arrived(self, message: PeerMessage) -> None:
-        self.loop.calls.levels.record_support(MemberSupport(message.sender, QUEUE_LEVEL, QUEUE_LEVEL))
+        self.loop.calls.levels.record_support(MemberSupport(message.sender, FEATURE_LEVEL, FEATURE_LEVEL))
         super().arrived(message)
 
     def _turn(self) -> None:

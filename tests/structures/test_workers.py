@@ -89,9 +89,9 @@ def test_worker_processes_several_queues_in_threads(store: Structures) -> None:
     together = threading.Barrier(3)
     worker = Worker([urgent, other], lambda message: together.wait(30), threads=3)
     running = threading.Thread(target=worker.run)
-    waiting_count = notifications.waiting_count()
+    waits = set().union(*list(notifications._waiting.values()))
     running.start()
-    wait_until("the worker waits", lambda: notifications.waiting_count() > waiting_count)
+    wait_until("the worker waits", lambda: set().union(*list(notifications._waiting.values())) - waits)
     for queue in (other, urgent, other):
         queue.put(0)
     wait_until("all three were carried out at a time", lambda: not any(urgent.sizes() + other.sizes()))

@@ -5,8 +5,8 @@ PREFIX.ID.data-damaged  an empty marker, which any process creates if it finds d
 PREFIX.0.pages          the root file
 PREFIX.NUMBER.pages     a page store of format 1 or 2, which was an SQLite file
 
-Earlier releases take the root file for a damaged page store. So their workers get an error and not an empty database,
-and their nodes rebuild the database. They leave the data files alone, which snapshots may need.
+A node that finds a page store of format 1 or 2, which releases up to 0.4.0 wrote, rebuilds the database from its
+snapshot and its log.
 """
 
 from __future__ import annotations
@@ -61,11 +61,6 @@ def find_files(directory: str) -> list[FoundFile]:
     except FileNotFoundError:
         return []
     return [FoundFile(_unescape(one[1]), _kind_of(one[2]), os.path.join(directory, one[0])) for one in matches]
-
-
-def has_earlier_format(directory: str, name: str) -> bool:
-    """Return whether a database has a page store of format 1 or 2."""
-    return any(found.name == name and found.kind is FileKind.EARLIER_FORMAT for found in find_files(directory))
 
 
 def _unescape(name: str) -> str:

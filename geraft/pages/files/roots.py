@@ -20,7 +20,6 @@ from geraft.pages.files.page_map import PageMap
 from geraft.pages.state import Head
 
 MAGIC = b"geraft pages 3\n"
-"""A later format must change only the number, and keep its place in this file, for db/other_release.py."""
 LINEAGE_BYTES = 8
 FRAME = Struct("<II")
 FIELDS = Struct("<Q16sQIB16sB16s")

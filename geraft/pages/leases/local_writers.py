@@ -13,7 +13,6 @@ from functools import partial
 from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
 from geraft.errors import NoLeader
 from geraft.pages.commands import LEASE_SECONDS, Kind, Request, decode_commit
-from geraft.pages.sources import NAMES_TERM
 from geraft.pages.state import DatabaseState
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.node_view import LoopView
@@ -179,8 +178,7 @@ class LocalWriters:
         if sum(map(len, commits)) > PASSED_BYTES_MAX:
             return None
         continued = pb.LeaseRep(place=pb.LEASE_PLACE_HOLDER, version=version, entry_index=entry_index, commits=commits)
-        if NAMES_TERM:
-            continued.term_began_us = reply.term_began_us
+        continued.term_began_us = reply.term_began_us
         return continued
 
     def leader_changed(self) -> None:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -18,7 +17,6 @@ from geraft.pages.commands import (
     MARK,
     NAME,
     NO_TOKEN,
-    QUEUE_LEVEL,
     TOKEN_BYTES,
     WRITERS_MAX,
     Kind,
@@ -103,7 +101,7 @@ class WriteLeaseHandler:
             queue.answer_if_due(place, now)
         elif request.action == pb.LEASE_ACTION_RENEW:
             finish([call], [HOLDER if queue.renew(request, call, now) else ABSENT])
-        elif request.token == NO_TOKEN:  # the question of a slow holder, which earlier releases answer with 0
+        elif request.token == NO_TOKEN:  # the question of a slow holder
             reply = pb.LeaseRep(place=pb.LEASE_PLACE_ABSENT, held_seconds=queue.longest_wait_seconds(now))
             finish([call], [reply.SerializeToString()])
         else:
@@ -141,7 +139,7 @@ class WriteLeaseHandler:
             # Peers learn of a leader at its election, even if its first commit has to wait for read leases.
             # A lone node may have replayed a long log before its writers could reach it.
             self._leads_since = elected_at if raft.has_peers() else self._clock()
-        if self._loop.has_raised_level or self._loop.feature_level < QUEUE_LEVEL:  # no earlier leader had a queue
+        if self._loop.has_raised_level:  # as in a new cluster, whose first writer should not wait
             return True
         seconds = COLLECT_PART * raft.election_timeout_seconds if raft.has_peers() else LONE_COLLECT_SECONDS
         return self._clock() >= self._leads_since + seconds
@@ -160,7 +158,7 @@ class WriteLeaseHandler:
     def admit(self, call: Call) -> list[Call]:
         """Return the writes that the leader now proposes in place of this one, which may wait or fail instead."""
         request = _command_of(call)
-        if request is None or self._loop.feature_level < QUEUE_LEVEL:
+        if request is None:
             return [call]
         kind, name, token, body_at = request
         queue = self._queue_of(name)
@@ -232,14 +230,6 @@ class WriteLeaseHandler:
             waiting_writers=database.waiting_writers + len(writers) - (holder is not None),
             holder=printable(holder.request.description.decode(errors="replace")) if holder else database.holder,
         )
-
-
-def WriteLeases(state_of: Callable[[str], DatabaseState], *node: Any) -> WriteLeaseHandler:
-    """Create the handler for a node of release 0.5.0. node: the arguments of LoopView.
-
-    A worker of that release first imports this module when it takes over the node, which may be after an upgrade.
-    """
-    return WriteLeaseHandler(state_of, LoopView(*node))
 
 
 def _parse(message: bytes) -> pb.LeaseReq | None:

@@ -11,7 +11,7 @@ until its next tick, so that they share one message and one sync.
 Writers that overlap and follow each other on one machine get the answer NEXT in advance. Their node then passes the
 lease on without a round trip to the leader (local_writers.py).
 
-A lease may also be in the log (pages/app.py): that of a large transaction, or of a process of release 0.3.0. Its
+A lease may also be in the log (pages/app.py): that of a database's first transaction, or of a large one. Its
 ACQUIRE command takes its turn in this queue before it is appended, and no lease is granted here until it has ended.
 """
 
@@ -25,7 +25,6 @@ from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
 from geraft.errors import ProposalDropped
 from geraft.pages.commands import LEASE_SECONDS, Commit, Kind, Request, decode_commit, encode_request
 from geraft.pages.leases.recent_commits import RecentCommits
-from geraft.pages.sources import NAMES_TERM
 from geraft.pages.state import DatabaseState, Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.node_view import LoopView
@@ -238,8 +237,7 @@ class WriteQueue:
         reply = pb.LeaseRep(place=pb.LEASE_PLACE_HOLDER, version=head.version, entry_index=head.entry_index)
         reply.commits.extend(commits)
         reply.is_alone = len(self.places) == 1
-        if NAMES_TERM:
-            reply.term_began_us = self._raft.term_began_us()
+        reply.term_began_us = self._raft.term_began_us()
         place.answer(reply)
 
     def _version_at(self, request: pb.LeaseReq) -> int:

@@ -95,15 +95,15 @@ class DirectReads:
     """Client side of direct reads, shared by the threads and greenlets of one process.
 
     path: the path of the socket in the node's directory.
-    is_alive: tells a slow query from a frozen or stuck node. It gets the read's consistency and the time at which the
-    read was sent, followed by the argument of IsAlive.
+    is_alive: tells a slow query from a frozen or stuck node. It gets the read's consistency, followed by the
+    argument of IsAlive.
     """
 
     def __init__(
         self,
         path: str,
         message_bytes_max: int,
-        is_alive: Callable[[Consistency, float, float], bool] = return_false,
+        is_alive: Callable[[Consistency, float], bool] = return_false,
     ) -> None:
         self._is_alive = is_alive
         self._path = path
@@ -156,7 +156,7 @@ class DirectReads:
             frames = connection.frames if now < connection.valid_until else self._renew(connection, deadline)
             frames.send(encoded, deadline)
             first_seconds = silence_seconds / 8  # nearly all answers arrive within this plain wait
-            is_alive = partial(self._is_alive, consistency, now)
+            is_alive = partial(self._is_alive, consistency)
             frames.patience = is_alive, silence_seconds - first_seconds, now + timeout_seconds
             kind, answer = frames.receive(self._message_bytes_max, now + first_seconds)
             failure = wire.parse(pb.Failure.FromString, answer) if kind == pb.ITEM_KIND_FAILURE else None

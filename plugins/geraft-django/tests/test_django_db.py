@@ -531,7 +531,7 @@ def questions(counter: None, monkeypatch: pytest.MonkeyPatch) -> list[object]:
         return query(link, *arguments, **options)
 
     monkeypatch.setattr(DatabaseLink, "_query", counting_query)
-    monkeypatch.setattr("geraft.node.sole_voter_reader.IS_AVAILABLE", False)  # as with several voters
+    monkeypatch.setattr("geraft.node.sole_voter_reader.SoleVoterReader.read", lambda _: None)  # as with several voters
     return asked
 
 

@@ -98,7 +98,7 @@ def test_consistency_of_the_site_decides_how_often_a_request_asks(
     read = node.read
     monkeypatch.setitem(app.config, "GERAFT_CONSISTENCY", consistency)
     monkeypatch.setattr(node, "read", lambda *given, **options: calls.append(1) or read(*given, **options))
-    monkeypatch.setattr("geraft.node.sole_voter_reader.IS_AVAILABLE", False)  # as with several voters
+    monkeypatch.setattr("geraft.node.sole_voter_reader.SoleVoterReader.read", lambda _: None)  # as with several voters
     with app.app_context():
         db.engine.dispose()  # new connections read the setting
     for expected in (count, 2 * count):

@@ -23,9 +23,10 @@ from prometheus_client import CollectorRegistry, generate_latest  # noqa: E402
 from prometheus_client.parser import text_string_to_metric_families  # noqa: E402
 
 from geraft import Config, MemoryStorage, RaftNode  # noqa: E402
+from geraft.common.versions import FEATURE_LEVEL  # noqa: E402
 from geraft.kv import KeyValueApp, get, put  # noqa: E402
 from geraft.objects.app import ObjectApp  # noqa: E402
-from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, encode_request  # noqa: E402
+from geraft.pages.commands import COMMIT_HEAD, NO_TOKEN, Kind, encode_request  # noqa: E402
 from geraft.pages.deltas import encode_whole  # noqa: E402
 from geraft.simple import MemoryRepository, to_raft_app  # noqa: E402
 from geraft.structures import Structures  # noqa: E402
@@ -79,7 +80,7 @@ def with_database(three: dict[str, RaftNode]) -> Iterator[RaftNode]:
     """One more node, whose database "shop" has one commit of two pages."""
     members = {"db": free_addresses(1)[0]}
     with RaftNode(to_raft_app(ObjectApp(Structures)), MemoryStorage(), id="db", bootstrap=members) as node:
-        wait_until("it can have databases", lambda: node.status().feature_level >= DATABASES_LEVEL)
+        wait_until("it can have databases", lambda: node.status().feature_level == FEATURE_LEVEL)
         pages = COMMIT_HEAD.pack(0, NO_TOKEN, 2, 0) + encode_whole(1, bytes(4096))
         node.apply(encode_request(Kind.ACQUIRE, "shop", b"t" * 16))
         node.apply(encode_request(Kind.COMMIT, "shop", b"t" * 16, pages))

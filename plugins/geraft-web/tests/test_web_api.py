@@ -313,7 +313,7 @@ def test_events_are_sent_as_they_occur(nodes: dict[str, RaftNode], page: Any) ->
     looks = (json.loads(one.partition("data: ")[2]) for one in events if one.startswith("event: status"))
     status = next(look for look in looks if look["state"] == "well")
     assert (status["leader_id"], status["app"]) == ("n1", "KeyValueApp")
-    page._watcher.tell("plain", "something was done")
+    page._watcher.add_event("plain", "something was done")
     assert next(one for one in events if "something was done" in one).startswith("id: ")
     again = ask(page, "GET", "/v1/events", HTTP_LAST_EVENT_ID="999")  # an id from before a restart of the node
     assert next(piece for piece in again.pieces if b"event: event" in piece)

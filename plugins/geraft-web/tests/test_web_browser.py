@@ -16,9 +16,10 @@ from headless import Browser, chromium
 pytest.importorskip("geraft_web", reason="make .venv/dev installs it")
 
 from geraft import Client, Config, MemoryStorage, RaftNode, to_raft_app
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.kv import KeyValueApp, commands
 from geraft.objects.app import ObjectApp
-from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, encode_request
+from geraft.pages.commands import COMMIT_HEAD, NO_TOKEN, Kind, encode_request
 from geraft.pages.deltas import encode_whole
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
@@ -109,7 +110,7 @@ def test_databases_are_shown_with_the_holder_as_text(page: Browser, tmp_path: Pa
     rows = "[...document.querySelectorAll('#databases tbody tr')].map((row) => row.innerText)"
     members = {"n1": free_addresses(1)[0]}
     with RaftNode(to_raft_app(ObjectApp(Structures)), MemoryStorage(), id="n1", bootstrap=members) as node:
-        wait_until("it can have databases", lambda: node.status().feature_level >= DATABASES_LEVEL)
+        wait_until("it can have databases", lambda: node.status().feature_level == FEATURE_LEVEL)
         for name in ("default", "w" * 64):
             pages = COMMIT_HEAD.pack(0, NO_TOKEN, 300, 0) + encode_whole(1, bytes(4096))
             node.apply(encode_request(Kind.ACQUIRE, name, b"t" * 16))
