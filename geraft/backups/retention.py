@@ -94,7 +94,7 @@ class Retention:
             return False
         history, own = history_of(head), self._claim.history
         is_within = head.snapshot.last_entry.index <= self._newest.snapshot.last_entry.index
-        if not history or not own:  # The clusters of the first releases had no identity.
+        if not history or not own:  # Backups of feature level 2 and below have no identity.
             return head.cluster_id == self._newest.cluster_id and is_within
         return is_within if history == own else _precedes(history, own)
 

@@ -5,7 +5,7 @@ which names its history and its first entry. An encrypted segment is sealed unde
 name counts as damaged.
 
 The first batch is the joint: an empty entry with the index, the term and the time of the entry before the segment.
-Releases up to 0.6.0 write no joint. They skip it when they read, as they skip each entry that they already have.
+Segments of releases up to 0.6.0 have no joint.
 """
 
 from __future__ import annotations
