@@ -1,50 +1,38 @@
-"""Upgrades a cluster of a released commit, node by node, while clients write and the leader moves. Nothing may be lost.
-
-    python tests/integration/rolling_upgrades.py --runs 10 first 0.1.0 0.2.0 0.3.0
-
-After each step all nodes have the same commands in the same order. At the end every acknowledged write is in the state
-once, and none twice. Ends with 1 if any run fails. Needs a clone with its history.
-"""
+"""Three `geraft serve` processes, each with its own release, and clients that write to them. Needs the git history."""
 
 from __future__ import annotations
 
-import argparse
 import os
-import random
 import subprocess
 import sys
 import tarfile
-import tempfile
 import threading
-import time
 import tomllib
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
-from geraft.client import Client
-from geraft.common.versions import FEATURE_LEVEL
+from geraft import Client, NodeStatus
 from geraft.errors import GeraftError
 from geraft.testing.cluster import free_addresses, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(__file__).resolve().parent / "programs"
 COMMITS = tomllib.loads((ROOT / "tests" / "compat" / "releases.toml").read_text())
-RELEASED = tuple(COMMITS)
-"""The names of the releases, from the oldest to the newest."""
+IDS = ("n1", "n2", "n3")
 START_SECONDS = 60.0
 STEP_SECONDS = 90.0
 WRITES_PER_STEP = 30
 """Number of writes that must succeed for each writer during each step."""
 
 
-def export(commit: str, directory: Path) -> Path:
-    """Export the sources of a release or a commit into a new directory. Raises subprocess.CalledProcessError if this
-    clone lacks it."""
+def export(release: str, directory: Path) -> Path:
+    """Export the sources of a release into a new directory. Raises CalledProcessError if this clone lacks them."""
     directory.mkdir(parents=True)
     archive = directory / "source.tar"
-    command = ["git", "archive", "--output", str(archive), COMMITS.get(commit, commit), "geraft"]
+    command = ["git", "archive", "--output", str(archive), COMMITS[release], "geraft", "plugins/geraft-django"]
     subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
     with tarfile.open(archive) as packed:
         packed.extractall(directory / "source")
@@ -54,27 +42,27 @@ def export(commit: str, directory: Path) -> Path:
 def environment_of(source: Path) -> dict[str, str]:
     """Return the environment in which a process runs geraft from these sources, and finds the programs of the tests."""
     own = {name: value for name, value in os.environ.items() if not name.startswith("GERAFT_")}
-    path = os.pathsep.join([str(source), str(PROGRAMS)])
+    path = os.pathsep.join([str(source), str(source / "plugins" / "geraft-django"), str(PROGRAMS)])
     return {**own, "PYTHONPATH": path, "PYTHONSAFEPATH": "1", "GERAFT_PLUGINS_OFF": "all"}
 
 
 class Node:
     """One `geraft serve` of any release."""
 
-    def __init__(self, id: str, directory: Path, bootstrap: str, app: str = "journal:Journal") -> None:
+    def __init__(self, id: str, directory: Path, bootstrap: str) -> None:
         self.id = id
-        self._app = app
         self.log_path = directory / f"{id}.log"
         self._directory = directory / id
         self._bootstrap = bootstrap
         self._process: subprocess.Popen[str] | None = None
 
-    def start(self, source: Path, *settings: str) -> None:
-        """Start it with the geraft of these sources, and block until it is ready."""
+    def launch(self, source: Path, *settings: str) -> subprocess.Popen[str]:
+        """Start it with the geraft of these sources, and an empty log file."""
+        self.kill()
         options = ["--id", self.id, "--data-dir", str(self._directory), "--bootstrap", self._bootstrap]
-        options += ["--app", self._app, "--log-level", "info"]
+        options += ["--app", "journal:Journal", "--log-level", "info"]
         options += [part for setting in settings for part in ("--set", setting)]
-        with self.log_path.open("a") as log:
+        with self.log_path.open("w") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "geraft", "serve", *options],
                 env=environment_of(source),
@@ -82,12 +70,26 @@ class Node:
                 stderr=log,
                 text=True,
             )
-        assert self._process.stdout is not None
-        late = threading.Timer(START_SECONDS, self._process.kill)
+        return self._process
+
+    def start(self, source: Path, *settings: str) -> None:
+        """Launch it, and block until it is ready."""
+        process = self.launch(source, *settings)
+        assert process.stdout is not None
+        late = threading.Timer(START_SECONDS, process.kill)
         late.start()
-        line = self._process.stdout.readline()
+        line = process.stdout.readline()
         late.cancel()
         assert "ready" in line, f"{self.id} did not start: {self.log_path.read_text()[-2000:]}"
+
+    def failure(self, source: Path, *settings: str) -> str:
+        """Launch it, wait until it has failed, and return its log."""
+        assert self.launch(source, *settings).wait(STEP_SECONDS) > 0
+        return self.log_path.read_text()
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.poll() is None
 
     def stop(self) -> None:
         """Stop it, which transfers leadership."""
@@ -153,30 +155,38 @@ class Writer:
 
 
 class Upgrade:
-    """Three nodes, and the steps of an upgrade. old, new: sources of two releases."""
+    """Three nodes, their writers, and the steps of an upgrade."""
 
-    def __init__(self, directory: Path, old: Path, new: Path, seed: int) -> None:
-        self.old, self.new = old, new
-        self.members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    def __init__(self, directory: Path) -> None:
+        self.members = dict(zip(IDS, free_addresses(len(IDS)), strict=True))
         self.seeds = ",".join(self.members.values())
         bootstrap = ",".join(f"{id}={address}" for id, address in self.members.items())
         self.nodes = {id: Node(id, directory, bootstrap) for id in self.members}
-        self.writers: list[Writer] = []
         self.client = Client(self.seeds, timeout_seconds=30.0)
-        self._chance = random.Random(seed)
+        self._writers: list[Writer] = []
+        self._running_writers: list[Writer] = []
         self._checks = 0
 
-    def begin(self) -> None:
-        """Start the old release, and writers of both."""
-        threads = [threading.Thread(target=node.start, args=(self.old,)) for node in self.nodes.values()]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        wait_until("the old release has a leader", lambda: self.client.cluster_info().leader_id, 60)
-        for release, source in (("old", self.old), ("new", self.new)):
-            for kind in ("once", "plain"):
-                self.writers.append(Writer(f"{release}-{kind}", kind, source, self.seeds))
+    def start(self, source: Path, *settings: str, ids: Sequence[str] = IDS) -> None:
+        """Start these nodes at the same time."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda id: self.nodes[id].start(source, *settings), ids))
+
+    def start_writers(self, source: Path, kinds: Sequence[str] = ("once", "plain")) -> None:
+        for kind in kinds:
+            self._writers.append(Writer(f"{kind}-{len(self._writers)}", kind, source, self.seeds))
+            self._running_writers.append(self._writers[-1])
+
+    def end_writers(self) -> None:
+        while self._running_writers:
+            self._running_writers.pop().end()
+
+    def status(self, id: str) -> NodeStatus:
+        return self.client.status(self.members[id])
+
+    def commands_of(self, id: str) -> list[str]:
+        """Return the commands that this node has applied."""
+        return self.client.read(b"all", "stale", address=self.members[id]).decode().split("\n")
 
     def replace(self, id: str, source: Path, *settings: str) -> None:
         """Restart one node with another release, and check that all writers continue."""
@@ -185,7 +195,7 @@ class Upgrade:
         self.go_on(f"{id} was replaced")
 
     def lead(self, id: str) -> None:
-        """Transfer leadership to that node. Some releases may refuse for a moment."""
+        """Transfer leadership to that node."""
 
         def leads() -> bool:
             with suppress(GeraftError):
@@ -194,21 +204,13 @@ class Upgrade:
             return self.client.cluster_info().leader_id == id
 
         wait_until(f"{id} leads", leads, STEP_SECONDS)
-        self.go_on(f"{id} leads")
 
-    def move_leader(self) -> None:
-        """Transfer leadership several times, in random order."""
-        for id in self._chance.sample(sorted(self.members), 2):
-            self.lead(id)
+    def wait_for_writes(self) -> None:
+        goals = {writer: writer.done + WRITES_PER_STEP for writer in self._running_writers}
+        wait_until("all writers write", lambda: all(one.done >= goal for one, goal in goals.items()), STEP_SECONDS)
 
     def go_on(self, after: str) -> None:
-        before = {writer.name: writer.done for writer in self.writers}
-        for writer in self.writers:
-            wait_until(
-                f"{writer.name} writes after {after}",
-                lambda writer=writer: writer.done >= before[writer.name] + WRITES_PER_STEP,  # type: ignore[misc]
-                STEP_SECONDS,
-            )
+        self.wait_for_writes()
         self.compare(after)
 
     def compare(self, after: str) -> None:
@@ -226,102 +228,22 @@ class Upgrade:
         }
         assert len(set(held.values())) == 1, f"the states differ after {after}: {held}"
 
-    def finish(self) -> dict[str, int]:
-        """Stop the writers and check each of their writes. Returns how many were acknowledged."""
-        for writer in self.writers:
-            writer.end()
+    def finish(self) -> None:
+        """Stop the writers, and check each of their writes on each node."""
+        self.end_writers()
         self.compare("the writers have ended")
         faults = []
-        for id, address in self.members.items():
-            found = Counter(self.client.read(b"all", "stale", address=address).decode().split("\n"))
-            faults += [f"{id}: {fault}" for writer in self.writers for fault in writer.faults(found)]
+        for id in IDS:
+            found = Counter(self.commands_of(id))
+            faults += [f"{id}: {fault}" for writer in self._writers for fault in writer.faults(found)]
         assert not faults, f"{len(faults)} faults: {'; '.join(faults[:5])}"
-        return {writer.name: writer.done for writer in self.writers}
+        assert all(writer.done for writer in self._writers)
 
-    def wait_for_level(self, level: int) -> None:
-        """Block until all nodes have the feature level."""
-        for id, address in self.members.items():
-            wait_until(
-                f"{id} has feature level {level}",
-                lambda address=address: self.client.status(address).feature_level == level,  # type: ignore[misc]
-            )
+    def wait_for_level(self, level: int, ids: Sequence[str] = IDS) -> None:
+        wait_until(f"level {level}", lambda: all(self.status(id).feature_level == level for id in ids), STEP_SECONDS)
 
-    def end(self) -> None:
-        for writer in self.writers:
-            writer.end()
+    def close(self) -> None:
+        self.end_writers()
         self.client.close()
         for node in self.nodes.values():
             node.kill()
-
-
-@contextmanager
-def upgrading(directory: Path, old: Path, new: Path, seed: int) -> Iterator[Upgrade]:
-    """A cluster of the old release, under load."""
-    upgrade = Upgrade(directory, old, new, seed)
-    try:
-        upgrade.begin()
-        yield upgrade
-    finally:
-        upgrade.end()
-
-
-def roll(directory: Path, old: Path, seed: int) -> dict[str, int]:
-    """Run one rolling upgrade, with the leader on each of the two releases for a while. Returns the number of
-    writes."""
-    chance = random.Random(seed)
-    with upgrading(directory, old, ROOT, seed) as upgrade:
-        for id in chance.sample(sorted(upgrade.members), 3):
-            upgrade.replace(id, ROOT)
-            upgrade.move_leader()
-        upgrade.wait_for_level(FEATURE_LEVEL)
-        upgrade.go_on("the feature level was raised")
-        return upgrade.finish()
-
-
-def there_and_back(directory: Path, old: Path, seed: int) -> dict[str, int]:
-    """Run an upgrade with the feature level of the old release held, and then a downgrade of each node."""
-    with upgrading(directory, old, ROOT, seed) as upgrade:
-        status = wait_until("a node reports its status", upgrade.client.status, STEP_SECONDS)
-        level = max(status.feature_level_supported, 1)  # 0.1.0 does not report it
-        for id in upgrade.members:
-            upgrade.replace(id, ROOT, f"feature_level_max={level}")
-        upgrade.move_leader()
-        upgrade.wait_for_level(level)
-        for id in upgrade.members:
-            upgrade.replace(id, old)
-            upgrade.move_leader()
-        return upgrade.finish()
-
-
-STORIES: dict[str, Callable[[Path, Path, int], dict[str, int]]] = {"roll": roll, "back": there_and_back}
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("commits", nargs="*", default=RELEASED, help="releases or commits to upgrade from")
-    parser.add_argument("--runs", type=int, default=10, help="of each commit")
-    parser.add_argument("--seed", type=int, default=1, help="of the first run")
-    parser.add_argument("--story", choices=STORIES, default="roll", help="back: go back to the commit as well")
-    chosen = parser.parse_args()
-    failed = 0
-    with ExitStack() as stack:
-        base = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-upgrades-")))
-        for commit in chosen.commits:
-            old = export(commit, base / commit)
-            for seed in range(chosen.seed, chosen.seed + chosen.runs):
-                directory = base / f"{commit}-{seed}"
-                directory.mkdir()
-                began = time.monotonic()
-                try:
-                    result = f"nothing lost or doubled of {STORIES[chosen.story](directory, old, seed)}"
-                except Exception as error:
-                    failed += 1
-                    kept = Path(tempfile.mkdtemp(prefix=f"geraft-{commit}-{seed}-"))
-                    directory.rename(kept / "nodes")
-                    result = f"FAILED: {type(error).__name__}: {error}; the nodes' files are in {kept}"
-                print(f"{commit} seed {seed}: {result} ({time.monotonic() - began:.0f} s)", flush=True)
-    return bool(failed)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

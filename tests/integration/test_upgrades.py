@@ -1,20 +1,18 @@
-"""Members of a released commit and of this version form one cluster, which applies each write exactly once."""
+"""A cluster of 0.8.0 is upgraded one node at a time, and an older one after a stop of all nodes. No write is lost."""
 
 from __future__ import annotations
 
 import shutil
 import subprocess
+from collections.abc import Iterator
 from contextlib import closing
-from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from rolling_upgrades import RELEASED, ROOT, Upgrade, export, roll, there_and_back, upgrading
+from rolling_upgrades import IDS, ROOT, Upgrade, export
+from site_upgrades import Site
 
-from geraft.common.versions import FEATURE_LEVEL
-from geraft.errors import MemberTooOld
-from geraft.feeds.feed import drop_request
-from geraft.testing.cluster import wait_until
+from geraft import __version__
 
 pytestmark = [
     pytest.mark.slow,  # two releases, each node is restarted
@@ -22,96 +20,60 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.skipif(not shutil.which("git") or not (ROOT / ".git").exists(), reason="needs the history"),
 ]
-RELEASES = [*(pytest.param(release, marks=pytest.mark.extended) for release in RELEASED[:-1]), RELEASED[-1]]
-"""CI upgrades from the last release only."""
+HOLD_6, HOLD_7 = "feature_level_max=6", "feature_level_max=7"
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Return the sources of each released commit."""
-    directory = tmp_path_factory.mktemp("released")
+def sources_of(release: str, factory: pytest.TempPathFactory) -> Path:
     try:
-        return {commit: export(commit, directory / commit) for commit in RELEASED}
+        return export(release, factory.mktemp("released") / release)
     except subprocess.CalledProcessError:
         pytest.skip("this clone has no history back to the releases")
 
 
-@pytest.mark.parametrize("commit", RELEASES)
-def test_rolling_upgrade_under_load_applies_each_write_once(
-    commit: str, released: dict[str, Path], tmp_path: Path
-) -> None:
-    assert all(roll(tmp_path, released[commit], seed=1).values())
+@pytest.fixture(scope="module")
+def release_070(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return sources_of("0.7.0", tmp_path_factory)
 
 
-@pytest.mark.parametrize("commit", RELEASES[1:])
-def test_nodes_can_be_downgraded_while_the_feature_level_is_held(
-    commit: str, released: dict[str, Path], tmp_path: Path
-) -> None:
-    assert all(there_and_back(tmp_path, released[commit], seed=1).values())
+@pytest.fixture(scope="module")
+def release_080(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return sources_of("0.8.0", tmp_path_factory)
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "0.4.0"])
-def test_earlier_member_gets_no_entries_of_a_higher_level_until_its_upgrade(
-    release: str, released: dict[str, Path], tmp_path: Path
-) -> None:
-    upgrade = Upgrade(tmp_path, released[release], ROOT, seed=1)
-    client, late = upgrade.client, upgrade.members["n3"]
-    try:
-        for id in ("n1", "n2"):
-            upgrade.nodes[id].start(ROOT)
-        index = client.commit(b"at the newest level")
-        upgrade.nodes["n3"].start(upgrade.old)
-
-        def refusals() -> list[str]:
-            leader = client.status(upgrade.members[client.wait_for_leader(60.0)])
-            return [peer.refusal for peer in leader.peers if peer.refusal]
-
-        (refusal,) = wait_until("the leader excludes n3", refusals)
-        assert f"n3 runs {release}, and the cluster has feature level {FEATURE_LEVEL}: it gets no entries" in refusal
-        assert client.status(late).last_log_index < index
-        upgrade.replace("n3", ROOT)
-    finally:
-        upgrade.end()
+@pytest.fixture
+def upgrade(tmp_path: Path) -> Iterator[Upgrade]:
+    with closing(Upgrade(tmp_path)) as upgrade:
+        yield upgrade
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("release", RELEASED)
-def test_upgraded_follower_is_ready_under_an_earlier_leader(
-    release: str, released: dict[str, Path], tmp_path: Path
-) -> None:
-    with upgrading(tmp_path, released[release], ROOT, seed=1) as upgrade:
-        upgrade.replace("n1", ROOT)
-        upgrade.lead("n3")
-
-        def is_ready() -> bool:
-            with closing(HTTPConnection(upgrade.members["n1"], timeout=90)) as connection:
-                connection.request("GET", "/ready")
-                return connection.getresponse().status == 200
-
-        wait_until("n1 is ready", is_ready)
-
-
-@pytest.mark.extended
-def test_entries_that_a_level_0_member_would_misread_are_rejected_until_its_upgrade(
-    released: dict[str, Path], tmp_path: Path
-) -> None:
-    with upgrading(tmp_path, released["first"], ROOT, seed=1) as upgrade:
-        upgrade.replace("n1", ROOT)
-        upgrade.lead("n3")
-        forget = drop_request("search", of_node=False, timeout_seconds=10.0)
-        with pytest.raises(MemberTooOld):  # a leader of the old release does not have the call
-            upgrade.client.ask_feed(forget, address=upgrade.members["n1"])
-        upgrade.replace("n2", ROOT)
-        for leader in ("n1", "n2"):
-            upgrade.lead(leader)
-            with pytest.raises(MemberTooOld, match="n3 runs a release before 0"):
-                upgrade.client.drop_feed("search")
-        upgrade.go_on("calls were refused")
-        upgrade.replace("n3", ROOT)
-        wait_until("the feed can be dropped", lambda: _dropped(upgrade.client), 30)
-        upgrade.finish()
+def test_rolling_upgrade_under_load_applies_each_write_once(upgrade: Upgrade, release_080: Path) -> None:
+    """The downgrade follows. Clients of both releases write, and each mixture has a leader of each release."""
+    upgrade.start(release_080)
+    upgrade.start_writers(release_080)
+    upgrade.start_writers(ROOT)
+    upgrade.wait_for_writes()
+    for source in (ROOT, release_080):
+        for id in IDS:
+            upgrade.replace(id, source, HOLD_7)
+            for leader in dict.fromkeys((id, IDS[-1])):
+                upgrade.lead(leader)
+                upgrade.go_on(f"{leader} leads")
+        assert {upgrade.status(id).release for id in IDS} == {__version__ if source == ROOT else "0.8.0"}
+    upgrade.finish()
 
 
-def _dropped(client: object) -> bool:
-    client.drop_feed("search")  # type: ignore[attr-defined]
-    return True
+def test_site_is_upgraded_and_downgraded_without_a_failed_request(release_080: Path, tmp_path: Path) -> None:
+    pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
+    with closing(Site(tmp_path)) as site:
+        for id in IDS:
+            site.start(id, release_080)
+        for id in IDS:
+            site.wait_until_ready(id)
+        site.post("n1", "create-table")
+        with site.visited():
+            for source, release in ((ROOT, __version__), (release_080, "0.8.0")):
+                for id in IDS:
+                    site.deploy(id, source, HOLD_7)
+                    code = site.post(id, "code")
+                    assert code["node"] == release
+                    assert all(Path(file).is_relative_to(source) for file in code["files"])

@@ -1,4 +1,4 @@
-"""An app that stores every command in order, written with names that all releases have.
+"""An app that stores every command in order.
 
 A read of "upto NAME" returns the number of commands up to the last one called NAME, and a hash of them; "" if there is
 none yet. Any other read returns all commands.

@@ -1,6 +1,6 @@
 """Writes "NAME 1", "NAME 2" and so on: python journal_writer.py NAME once|plain SEEDS. Ends with its input.
 
-Prints the outcome of each write: "done", "not" if it certainly had no effect, or "unknown". Runs with every release.
+Prints the outcome of each write: "done", "not" if it certainly had no effect, or "unknown".
 """
 
 from __future__ import annotations
