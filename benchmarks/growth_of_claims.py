@@ -1,6 +1,6 @@
 """Growth of an idle site's continuous backup, by the number of Celery tasks that wait for their countdown.
 
-    python benchmarks/growth_of_claims.py [--hundredfold] [--seconds SECONDS] [--feature-level LEVEL]
+    python benchmarks/growth_of_claims.py [--hundredfold] [--seconds SECONDS]
 
 A Celery worker holds each waiting task under a lease, and renews the leases through the log. Prints the growth of the
 backup with no task, with a usual number and with ten times that number. --hundredfold adds a hundred times that number.
@@ -22,7 +22,6 @@ from celery import Celery
 from run_limits import parse_and_supervise
 
 import geraft
-from geraft.common.versions import FEATURE_LEVEL
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -55,13 +54,12 @@ def send_tasks(folder: Path, count: int) -> None:
     wait_until("the worker has run a task", (folder / "reminded-now").exists, WAIT_SECONDS)
 
 
-def measure(folder: Path, count: int, seconds: float, feature_level: int) -> float:
+def measure(folder: Path, count: int, seconds: float) -> float:
     """Return the growth of the backup in bytes per second."""
     (folder / "shop.py").write_text(SHOP)
     members, backup = {"n1": free_addresses(1)[0]}, folder / "backup"
-    config = geraft.Config(feature_level_max=feature_level)
     command = [sys.executable, "-m", "celery", "-q", "-A", "shop", "worker", "-P", "solo", "--without-mingle"]
-    with geraft.open(folder / "n1", Structures, id="n1", members=members, backup=str(backup), config=config) as store:
+    with geraft.open(folder / "n1", Structures, id="n1", members=members, backup=str(backup)) as store:
         worker = subprocess.Popen([*command, "--prefetch-multiplier", "50"], cwd=folder, stdout=subprocess.DEVNULL)
         try:
             send_tasks(folder, count)
@@ -83,7 +81,6 @@ def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--hundredfold", action="store_true")
     arguments.add_argument("--seconds", type=float, default=2 * LEASE_SECONDS, help="the time of each measurement")
-    arguments.add_argument("--feature-level", type=int, default=FEATURE_LEVEL)
     given = parse_and_supervise(
         arguments, seconds=lambda given: 4 * given.seconds + WAIT_SECONDS * (1 + given.hundredfold)
     )
@@ -92,7 +89,7 @@ def main() -> None:
     rates = []
     for factor in (0, 1, 10, 100) if given.hundredfold else (0, 1, 10):
         with tempfile.TemporaryDirectory() as folder:
-            rates.append(measure(Path(folder), factor * USUAL_TASKS, given.seconds, given.feature_level))
+            rates.append(measure(Path(folder), factor * USUAL_TASKS, given.seconds))
         print(f"{factor * USUAL_TASKS:14,}{rates[-1]:18,.0f}{rates[-1] / rates[0]:18.2f}", flush=True)
 
 

@@ -1,24 +1,20 @@
 """CacheReader: reads a site's cache from the copies in this process (kept_values.py) if they are current, and otherwise
-with a query to the cluster. The cluster's feature level decides which query is available.
+with a query to the cluster.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from typing import Any
 from weakref import WeakValueDictionary
 
 from geraft.frameworks.kept_values import Found, KeptValues
-from geraft.objects.calls import CLUSTER_LEVEL, pack_method_check, read_answer
 from geraft.storage.lease_file import LeaseFileReader
 from geraft.structures import Structures
 from geraft.structures.base.handle import call_store, checked_ttl
 from geraft.structures.base.own_code import is_built_in
-from geraft.structures.collections.cache_answer import LOOK_UP_LEVEL, CacheAnswer
-from geraft.threads.native import monotonic
+from geraft.structures.collections.cache_answer import CacheAnswer
 
-LEVEL_CHECK_SECONDS = 1.0
 TEXT = frozenset({str})
 """The type of the keys that this module handles. Keys of other types may equal each other, as 1 and True do."""
 
@@ -38,8 +34,6 @@ class CacheReader:
         self._has_plain_set = has_look_up and all(
             is_built_in(one.function) for one in (kind.cache_set, kind.cache_set_limited)
         )
-        self._has_level = False
-        self._ask_level_at_seconds = -math.inf
         self._kept: KeptValues | None = None
         if link is not None and not link.reads_stale and (path := lease_path_of(node := link._shared.cluster)):
             reader = LeaseFileReader(path) if link.reads_under_lease else SoleVoterReader(node)
@@ -53,13 +47,11 @@ class CacheReader:
         if kept is None or not TEXT.issuperset(map(type, keys)) or (lease := kept.lease_file.read()) is None:
             return None
         found = kept.find(keys, lease)
-        if found is None and self._can_look_up():
-            return kept.ask(keys, lease, self._ask)
-        return found
+        return kept.ask(keys, lease, self._ask) if found is None else found
 
     def keep_written(self, items: dict[Any, Any], ttl_seconds: float | None, write: Callable[[], object]) -> None:
         """Call `write`, which sets the items. Keep the value of a single item; several could displace each other."""
-        if self._kept is not None and self._has_level and self._has_plain_set and len(items) == 1:
+        if self._kept is not None and self._has_plain_set and len(items) == 1:
             ((key, value),) = items.items()
             if type(key) in TEXT:
                 self._kept.set(key, value, checked_ttl(ttl_seconds), write)
@@ -70,18 +62,10 @@ class CacheReader:
         """Return the values of the keys that exist, and the count of deletions; None if that is not possible now."""
         if (found := self.read_kept(keys)) is not None:
             return found[:2]
-        if not TEXT.issuperset(map(type, keys)) or not self._can_look_up():
+        if self._link is None or not TEXT.issuperset(map(type, keys)):
             return None
         answer = self._ask(keys, None)
         return answer.values, answer.deletion_count
 
     def _ask(self, keys: Sequence[str], since: Sequence[int] | None) -> CacheAnswer:
         return CacheAnswer._make(call_store(self._store._geraft_cache_look_up, self._name, list(keys), since))
-
-    def _can_look_up(self) -> bool:
-        """Return whether the cluster is known to have LOOK_UP_LEVEL. Until then, this asks a node now and then."""
-        if not self._has_level and self._link is not None and monotonic() >= self._ask_level_at_seconds:
-            (level,) = read_answer(self._link.read(pack_method_check([CLUSTER_LEVEL])))
-            self._has_level = type(level) is int and level >= LOOK_UP_LEVEL
-            self._ask_level_at_seconds = monotonic() + LEVEL_CHECK_SECONDS
-        return self._has_level

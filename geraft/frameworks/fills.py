@@ -22,9 +22,8 @@ from geraft.frameworks.site_cache import SiteCache, log_too_large
 from geraft.objects.calls import pack_call
 from geraft.objects.values import unpack
 from geraft.structures import Structures
-from geraft.structures.base.cluster_level import has_level
 from geraft.structures.base.handle import checked_ttl
-from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL, item_bytes
+from geraft.structures.collections.cache_sizes import item_bytes
 from geraft.threads.native import fork_generation, monotonic
 
 log = Logger(__name__)
@@ -132,7 +131,7 @@ def _write(fills: list[Fill]) -> None:
     calls = [(cache.name, items, cache.maxsize, cache.cull_frequency) for cache, items in by_cache.items()]
     store = fills[0].cache.store
     try:
-        if any(cache.bytes_max for cache in by_cache) and has_level(store, BYTE_LIMIT_LEVEL):
+        if any(cache.bytes_max for cache in by_cache):
             limits = [(cache.bytes_max, [item_bytes(*item[:2]) for item in items]) for cache, items in by_cache.items()]
             store.cache_fill_limited.many([(*call, *limit) for call, limit in zip(calls, limits, strict=True)])
         else:

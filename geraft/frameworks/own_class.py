@@ -28,7 +28,7 @@ def mark_own_class(directory: str) -> None:
 def has_own_class(directory: str) -> bool:
     """Return whether the node of the directory has run another class than Structures.
 
-    Scripts and releases before 0.6.0 write no marker, but their nodes record the outcomes of a user's commands.
+    Directories of scripts, and of releases before 0.6.0, have no marker, but records of the outcomes of user commands.
     """
     snapshots = storage_in(directory).snapshots_path
     has_outcomes = any(glob(name, root_dir=snapshots) for name in ("outcomes-*", FINGERPRINTS_FILE))

@@ -70,7 +70,7 @@ class SiteCache(Cache[Any]):
     def look_up(self, keys: Iterable[Any]) -> tuple[dict[Any, Any], int | None]:
         """Return the values of the keys that exist, and the count of deletions in all caches at that moment.
 
-        The count is None below feature level 6, and for keys that are not text. It may be 0 if all keys exist.
+        The count is None for keys that are not text. It may be 0 if all keys exist.
         """
         keys = list(keys)
         return self._reader.look_up(keys) or (super().get_many(keys), None)

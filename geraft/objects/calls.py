@@ -50,10 +50,7 @@ CHECK_METHODS = seal("what is known")
 """Starts a read request that asks whether the node's class has the given methods."""
 
 CLUSTER_LEVEL = seal("feature level")
-"""A pseudo-method in a CHECK_METHODS request, which asks for the cluster's feature level.
-
-Nodes answer it with the level as a number. Releases before 0.3.0 answer with text instead.
-"""
+"""A pseudo-method in a CHECK_METHODS request, which asks for the cluster's feature level as a number."""
 
 NEWEST_VERSION_USED = seal("what is used")
 """The marker at the start of a read request that asks for the newest version of a command that was ever called. The

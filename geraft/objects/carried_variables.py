@@ -1,10 +1,9 @@
 """CarriedVariables: saves the class attributes and global variables that commands have changed in the snapshots of a
 replicated object, and sets them again when a node restores a snapshot.
 
-The variables are one record, directly after the snapshot's header: [DELETE, VARIABLES, rows]. Releases up to 0.5.0 read
-it as the deletion of an attribute that no object has, so they open such a snapshot without the variables. Each row is
-an owner, a name, and the value as pieces_of() encodes it. A variable that commands have deleted has no pieces. For a
-dict, the pieces also have the attribute DELETED_KEYS. The row LINKS has the shared values (shared_values.py).
+The variables are one record, directly after the snapshot's header: [DELETE, VARIABLES, rows]. Each row is an owner, a
+name, and the value as pieces_of() encodes it. A variable that commands have deleted has no pieces. For a dict, the
+pieces also have the attribute DELETED_KEYS. The row LINKS has the shared values (shared_values.py).
 """
 
 from __future__ import annotations

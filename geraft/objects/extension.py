@@ -120,7 +120,7 @@ class ObjectExtension(NodeExtension):
 
     def after_batch(self, batch: EntryBatch) -> None:
         guard = self._checks.name_guard
-        # Until the present term, calls of this class may follow: release 0.6.0 let a cluster change its class name.
+        # Until the present term, calls of this class may follow: a log of 0.6.0 may change its class name.
         if guard.is_watching and (error := guard.error) and batch.last_entry.term >= self._node.raft.term:
             raise error
         if not self.is_editable:

@@ -40,6 +40,7 @@ from geraft.objects.calls import (
 )
 from geraft.objects.command_future import CommandFuture
 from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise
+from geraft.objects.user_code import is_user_code
 from geraft.objects.versions import (
     AGAIN_SECONDS,
     VersionSelector,
@@ -359,8 +360,6 @@ class ClusterLink:
         except (TypeError, ValueError) as error:
             raise self._wrong_app_error(error) from None
         needed = self._kind._geraft_level_of(forms[-1])
-        if type(level) is not int:
-            level = self._level_in_status(needed)
         for form in forms:
             if self._kind._geraft_level_of(form) <= level and not why_not[form]:
                 if form is method:
@@ -376,16 +375,6 @@ class ClusterLink:
         raise unsupported_call(
             f"the cluster can't run {method.attribute}, so nothing was written: {why_not[forms[-1]]}"
         )
-
-    def _level_in_status(self, needed: int) -> int:
-        """Read the feature level from the status. This is for nodes of releases before 0.3.0, whose app does not report
-        it.
-        """
-        cluster = self._shared.cluster
-        if max(cluster.status().feature_level, 1) < needed:
-            self.catch_up()  # a node that has just started may not have applied the entry that raised the level
-        level: int = max(cluster.status().feature_level, 1)
-        return level
 
     def _choose(self, method: Method[..., Any]) -> Method[..., Any]:
         older = self._older(method)
@@ -405,7 +394,7 @@ class ClusterLink:
 
     def _confirmed(self, method: Method[..., Any]) -> Method[..., Any]:
         """Return the command in a form that all members can run, by dropping trailing parameters that some members
-        lack.
+        lack. The parameters of geraft's own commands depend only on the feature level.
 
         One request to the members checks all commands of the class. Raises Refused if the leader lacks the command.
         """
@@ -419,7 +408,8 @@ class ClusterLink:
         self._shared.known.update(self.seal(one) for one in known if not self._older(one))
         if not of_leader[method] and not of_others[method]:
             return method
-        older = [method.before(count) for count in range(len(method.parameters) - 1, method.required - 1, -1)]
+        counts = range(len(method.parameters) - 1, method.required - 1, -1)
+        older = [method.before(count) for count in counts] if is_user_code(method.function) else []
         older_of_leader, older_of_others = self._why_not(older) if older else ({}, {})
         for one in older:
             if not older_of_leader[one] and not older_of_others[one]:
@@ -576,11 +566,6 @@ class RemoteQuery(QueryCall[P, R]):
         self.__doc__ = method.__doc__
         self.__name__ = method.attribute
         self.__signature__ = method.signature
-
-    def exists_on_node(self) -> bool:
-        """Return whether the class on the node that answers the reads has this query. Sends a read request."""
-        (why_not,) = read_answer(self._read(pack_method_check([self._sealed])))
-        return not why_not
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         method = self._method

@@ -30,7 +30,7 @@ log = Logger(__name__)
 FILE_NAME = re.compile(r"outcomes-(\d+)")
 FILE_BYTES = 256 * 1024
 FINGERPRINTS_FILE = "applied-code.json"
-"""The file that release 0.3.0 kept for the same purpose. It is deleted whenever a file is begun."""
+"""The file that directories of 0.3.0 have for the same purpose. It is deleted whenever a file is begun."""
 _HEAD = struct.Struct(">IQQ")
 _CHECKSUM_BYTES = 4
 

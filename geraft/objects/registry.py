@@ -56,9 +56,6 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
     Each process that uses the object has to register the class. A dataclass is stored as its fields, and restored
     without calling __init__ or __post_init__; a field that is added later needs a default.
 
-    Below feature level 7, do not add a field to a dataclass that is stored in structures while you restart the nodes
-    one at a time. Their states would seem to differ, and all nodes could enter quarantine.
-
     Raises ConfigError if the class is neither a dataclass nor an enum, or if another class is already registered under
     the name.
     """

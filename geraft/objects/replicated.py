@@ -135,12 +135,12 @@ class ReplicatedObject:
     same list, for example, each has its own list after the snapshot is restored. If time_passed raises, the error is
     logged and its changes are undone.
 
-    State checks: If the class has no state_hash(), the nodes compare hashes of the object's attributes and, from
-    feature level 7 on, of its declared variables. They do so only after new entries or a restart. Two comparisons are
-    at least ten election timeouts apart. Hashing takes at most 1% of the leader's time. Computing a hash delays writes
-    about as long as making a snapshot does. Two nodes are not compared if their versions of the class set different
-    attributes in __init__, declare different variables, or give a declared dict different initial keys.
-    state_check_entries=0 turns the checks off.
+    State checks: If the class has no state_hash(), the nodes compare hashes of the object's attributes and of its
+    declared variables. They do so only after new entries or a restart. Two comparisons are at least ten election
+    timeouts apart. Hashing takes at most 1% of the leader's time. Computing a hash delays writes about as long as
+    making a snapshot does. Two nodes are not compared if their versions of the class set different attributes in
+    __init__, declare different variables, or give a declared dict different initial keys. state_check_entries=0 turns
+    the checks off.
 
     The state checks and the check of a replay have these limits:
 
@@ -299,7 +299,7 @@ class ReplicatedObject:
 
     @classmethod
     def _geraft_level_of(cls, method: Method[..., Any]) -> int:
-        """Return the feature level that a call with all parameters of the method needs; 1 for the methods of users."""
+        """Return the feature level that a call with all parameters of the method needs; 1 if any cluster has it."""
         return 1
 
     @classmethod

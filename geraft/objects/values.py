@@ -26,7 +26,7 @@ from geraft.objects.registry import Registered, by_kind, by_name, decoded_member
 LEVELS_MAX = 32
 """Maximum nesting depth of values that are encoded as MessagePack extensions, such as tuples, sets and dataclasses."""
 CALL_LEVELS_MAX = LEVELS_MAX - 2
-"""Maximum nesting depth of MessagePack extensions in a call, from feature level 2 on.
+"""Maximum nesting depth of MessagePack extensions in a call, under the rule `bounded_calls`.
 
 It is lower than LEVELS_MAX because the state may store an argument inside further containers.
 """

@@ -59,8 +59,7 @@ class Structures(
     existing dict for a queue raises WrongKind.
 
     Get each structure from a method such as dict() or lock(). Methods such as dict_set are the low-level commands that
-    these structures write to the log. At feature level 1, do not pass a set in place of a list to such a command,
-    because each node would iterate over it in another order.
+    these structures write to the log.
 
     The structures differ from Python's classes in these ways:
 
@@ -81,11 +80,10 @@ class Structures(
 
     Timing: A caller that waits, for example for a lock, checks at most 50 times a second whether it can continue. A
     process must keep renewing its right to the locks and messages that it holds. It sends these renewals together,
-    three times per lease_seconds. Below feature level 7, or if an access rule limits the keys that the process may
-    write, each renewal names all of these locks and messages, so the log and a continuous backup grow with their
-    number. An expired item may stay readable for one more heartbeat interval. If the leader's process freezes for about
-    2 s or more, the cluster's clock (log time) does not count that pause. The pause does count if the leader is the
-    only voter.
+    three times per lease_seconds. If an access rule limits the keys that the process may write, each renewal names all
+    of these locks and messages, so the log and a continuous backup grow with their number. An expired item may stay
+    readable for one more heartbeat interval. If the leader's process freezes for about 2 s or more, the cluster's clock
+    (log time) does not count that pause. The pause does count if the leader is the only voter.
 
     Log time counts the time in which the only voter of a cluster was stopped, provided that the node can measure it.
     For that, the node must run on Linux, and keep its Raft log on disk in one of geraft's log stores. After a reboot,
@@ -110,8 +108,8 @@ class Structures(
     items, geraft copies only the items that the command has used. This shortcut also works if the large value is nested
     in one or two smaller dicts. The whole value is still copied if the command iterates over it, removes or moves its
     items, or keeps a reference to it. The same happens if the command is refused. A command that stores a value of an
-    unsupported type fails and is undone. From feature level 4 on, the command gets such a large value as a subclass of
-    list or dict. Pass copy.deepcopy(value) to functions that need the exact type, such as yaml.safe_dump.
+    unsupported type fails and is undone. The command gets such a large value as a subclass of list or dict. Pass
+    copy.deepcopy(value) to functions that need the exact type, such as yaml.safe_dump.
 
     The nodes regularly compare hashes of their structures. This comparison does not cover the attributes that a
     subclass adds. Two nodes are not compared while their versions of `__init__` create structures with different names,

@@ -39,7 +39,8 @@ class MemoryCluster(Generic[Object]):
 
     make: the class of the object, or a function that creates the object.
     feature_level: the version of the rules by which the cluster applies commands. The default is the newest, as in a
-    cluster created by this release.
+    cluster created by this release. A level below 7 serves to test how stored logs are replayed: a call that needs
+    level 7, such as a write to a cache with bytes_max, raises FeatureLevelTooLow.
 
     Set the attribute `unreachable` to an error, such as NoLeader("cut off"), to make every call raise that error.
     """

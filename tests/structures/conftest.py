@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -34,17 +33,3 @@ def cluster() -> OneApp:
 @pytest.fixture
 def store(cluster: OneApp) -> Structures:
     return cluster.store()
-
-
-@pytest.fixture
-def store_without() -> Callable[[str], Structures]:
-    """Return a function that makes a store whose node lacks the named query, as in an earlier release."""
-
-    def make(query: str) -> Structures:
-        class Earlier(Structures, name=Structures._geraft_name):
-            pass
-
-        Earlier._geraft_methods = {name: one for name, one in Earlier._geraft_methods.items() if name != query}
-        return Structures.over(MemoryCluster(Earlier))
-
-    return make

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import geraft
-from geraft import Config
 from geraft.core.entries import StateCheck, StateHash
 from geraft.objects.registry import schema_checksums, used_names
 from geraft.objects.values import pack
@@ -66,20 +65,17 @@ def test_added_field_changes_the_hash_but_is_no_difference(tmp_path: Path, place
     assert deployed.index == first.index and not deployed.matches(first) and not deployed.contradicts(first)
 
 
-@pytest.mark.parametrize(("level", "has_schemas"), [(6, False), (7, True)])
-def test_state_with_a_dataclass_that_the_other_node_does_not_know_differs(
-    tmp_path: Path, level: int, has_schemas: bool
-) -> None:
+def test_state_with_a_dataclass_that_the_other_node_does_not_know_differs(tmp_path: Path) -> None:
     hashes = []
     for name in ("older", "newer"):
-        value = register(f"Fee{level}")("text") if name == "newer" else "text"
+        value = register("Fee")("text") if name == "newer" else "text"
         options: dict[str, Any] = {"id": "n1", "members": {"n1": free_addresses(1)[0]}}
-        with geraft.open(tmp_path / name, Structures, config=Config(feature_level_max=level), **options) as store:
+        with geraft.open(tmp_path / name, Structures, **options) as store:
             store.dict("d").set("a", value)
             hashes.append(full_hash(store, requests=True))
     older, newer = hashes
     assert newer.contradicts(older)
-    assert (newer.schemas != older.schemas) == has_schemas
+    assert newer.schemas != older.schemas
 
 
 def test_renamed_member_of_an_enum_is_no_difference() -> None:

@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from queue import Empty
 from typing import Any
 
-import geraft
+import pytest
+
 from geraft.errors import OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
 from geraft.structures.coordination.lease_renewer import renewer_of
@@ -135,35 +136,10 @@ def count_commands(cluster: Any, name: bytes) -> list[bytes]:
     return asked
 
 
-class EarlierStructures(Structures, name="Structures"):
-    """Structures as members of release 0.1.0 have them."""
-
-    @geraft.command
-    def queue_take(self, name: str, claim: bytes, seconds: float, attempts_max: int = 0) -> list[Any]:  # type: ignore[override]
-        return super().queue_take(name, claim, seconds, attempts_max)
-
-
-def test_worker_takes_messages_itself_while_members_have_an_earlier_release() -> None:
-    cluster = MemoryCluster(EarlierStructures)
-    cluster.app.feature_level_raised(1)
-    asked = count_commands(cluster, b"queue_take")
-    store = Structures.over(cluster)
-    with waiting(store.queue("tasks"), lambda: wait_until("it has asked", lambda: asked)) as found:
-        store.queue("tasks").put("taken")
-        wait_until("the worker has it", lambda: found)
-    assert found[0].value == "taken"
-
-
-def test_worker_takes_messages_itself_below_feature_level_2() -> None:
-    cluster = MemoryCluster(Structures, feature_level=1)
-    store = cluster.object()
-    asked = count_commands(cluster, b"queue_take")
-    queue = cluster.object().queue("tasks")
-    with waiting(queue, lambda: wait_until("it has asked", lambda: asked)) as found:
-        assert store.names() == {}
-        store.queue("tasks").put("taken")
-        wait_until("the worker has it", lambda: found)
-    assert found[0].value == "taken"
+@pytest.mark.parametrize(("level", "answer", "names"), [(1, [], {}), (2, [0], {"tasks": "queue"})])
+def test_claim_waits_from_feature_level_2_on(level: int, answer: list[int], names: dict[str, str]) -> None:
+    store = MemoryCluster(Structures, feature_level=level).object()
+    assert (store.queue_take("tasks", b"claim", 5.0, wait_seconds=60), store.names()) == (answer, names)
 
 
 def test_first_lease_of_an_assigned_message_is_short_on_both_sides(cluster: Any, store: Structures) -> None:

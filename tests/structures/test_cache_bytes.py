@@ -118,9 +118,8 @@ def test_key_that_differs_from_its_copy_is_not_counted() -> None:
     assert (keys_of(pages), len(pages)) == ("bc", 3)
 
 
-@pytest.mark.parametrize(("level", "kept"), [(6, "abcd"), (7, "cd")])
-def test_sets_adds_and_fills_work_at_each_level(level: int, kept: str) -> None:
-    cluster = MemoryCluster(Structures, feature_level=level)
+def test_sets_adds_and_fills_apply_the_limit() -> None:
+    cluster = MemoryCluster(Structures)
     pages = FillingCache(cluster.object(), "pages", bytes_max=20_000)
     pages.set("a", PAGE)
     assert pages.add("b", PAGE)
@@ -131,18 +130,7 @@ def test_sets_adds_and_fills_work_at_each_level(level: int, kept: str) -> None:
             assert (pages.get(key), pages.replace({key: PAGE}, None)) == (None, [])
     finally:
         end_waiting()
-    assert (keys_of(pages), cluster.index) == (kept, index + 1)
-
-
-def test_running_process_applies_the_limit_once_the_level_has_risen(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.structures.base.cluster_level.ASK_AGAIN_SECONDS", 0)
-    cluster = MemoryCluster(Structures, feature_level=6)
-    pages: Cache[bytes] = cluster.object().cache("pages", bytes_max=20_000)
-    pages.set_many(dict.fromkeys("abc", PAGE))
-    cluster.app.feature_level_raised(7)
-    pages.set("d", PAGE)
-    pages.set_many(dict.fromkeys("ef", PAGE))
-    assert keys_of(pages) == "abcef"
+    assert (keys_of(pages), cluster.index) == ("cd", index + 1)
 
 
 class Growing(Structures):
@@ -161,6 +149,15 @@ class Growing(Structures):
     @command
     def cache_stored(self, key: str) -> None:
         self.cache("pages", bytes_max=20_000).set(key, self.dict("d")[key])
+
+
+def test_items_that_were_written_without_a_limit_are_not_counted() -> None:
+    store = MemoryCluster(Structures).object()
+    store.cache("pages").set_many(dict.fromkeys("abc", PAGE))
+    pages: Cache[bytes] = store.cache("pages", bytes_max=20_000)
+    pages.set("d", PAGE)
+    pages.set_many(dict.fromkeys("ef", PAGE))
+    assert keys_of(pages) == "abcef"
 
 
 @pytest.mark.parametrize(("level", "kept"), [(6, "abcd"), (7, "cd")])

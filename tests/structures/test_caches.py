@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused, WrongKind
+from geraft.errors import Refused, WrongKind
 from geraft.structures import Cache, Structures
 from geraft.structures.base.pages import PAGE_ITEMS, read_pages
 from geraft.testing.memory import MemoryCluster
@@ -82,25 +82,6 @@ def test_pages_skip_no_item_while_others_are_rewritten() -> None:
         if key < 10:
             numbers.set(key, 1)
     assert found == list(items)
-
-
-def test_failed_listing_is_not_taken_for_an_earlier_release_by_its_message(store: Structures, cluster: Any) -> None:
-    failures, process_read = [ReadFailed("this is no query that this node's Structures has")], cluster.app.process_read
-
-    def fail_once(request: bytes) -> bytes:
-        if failures:
-            raise failures.pop()
-        return process_read(request)
-
-    cluster.app.process_read = fail_once
-    with pytest.raises(ReadFailed):
-        list(store.cache("pages").iter_keys())
-
-
-def test_listing_at_a_member_of_an_earlier_release_asks_for_an_upgrade(store_without: Any) -> None:
-    store = store_without("cache_keys")
-    with pytest.raises(FeatureLevelTooLow, match="upgrade all members"):
-        list(store.cache("pages").iter_keys())
 
 
 def test_invalid_cache_call_changes_nothing(store: Structures) -> None:

@@ -183,9 +183,8 @@ def test_handle_does_not_show_a_set_whose_order_differs_between_nodes() -> None:
         Structures().dict({"a", "b"})
 
 
-@pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("puts", [False, True])
-def test_transaction_with_an_empty_name_changes_nothing(level: int, puts: bool) -> None:
+def test_transaction_with_an_empty_name_changes_nothing(puts: bool) -> None:
     def change(transaction: Any) -> None:
         transaction.dict("d")["a"] = 1
         if puts:
@@ -193,7 +192,7 @@ def test_transaction_with_an_empty_name_changes_nothing(level: int, puts: bool) 
         else:
             transaction.dict("")["b"] = 2
 
-    store = MemoryCluster(Structures, feature_level=level).object()
+    store = MemoryCluster(Structures).object()
     with pytest.raises(Refused, match="name of a structure"):
         store.transact(change)
     assert store.names() == {}

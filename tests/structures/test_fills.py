@@ -173,11 +173,9 @@ def test_buckets_are_stable_and_bounded() -> None:
     assert 0 < len(state._geraft_last_deletions or ()) <= KEY_BUCKETS + CACHE_BUCKETS
 
 
-def test_below_level_6_no_set_waits_and_no_deletion_is_recorded() -> None:
+def test_below_level_6_no_deletion_is_recorded() -> None:
     site = Site(feature_level=5)
-    with request():
-        site.fill("a")
-        assert site.stored() == {"a": "old"}
+    site.cache.set("a", "old")
     site.cache.delete("a")
     site.cache.clear()
     site.store.delete("c")

@@ -25,8 +25,8 @@ IN_GROUPS = "claims_renew_in_groups"
 class Cluster(MemoryCluster[Structures]):
     """Records the commands. faults: for the name of a command, a function that handles its calls instead."""
 
-    def __init__(self, feature_level: int) -> None:
-        super().__init__(Structures, feature_level=feature_level)
+    def __init__(self) -> None:
+        super().__init__(Structures)
         self.commands: list[bytes] = []
         self.faults: dict[str, Callable[[bytes], bytes]] = {}
 
@@ -51,11 +51,11 @@ class Cluster(MemoryCluster[Structures]):
 
 
 class Process:
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, feature_level: int = FEATURE_LEVEL) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
         monkeypatch.setattr(lease_renewer, "monotonic", lambda: self.now)
         monkeypatch.setattr(LeaseRenewer, "_run_thread", lambda renewer: None)
-        self.cluster = Cluster(feature_level)
+        self.cluster = Cluster()
         self.cluster.pass_time(1.0)  # the cluster gets a date
         self.store = self.cluster.object()
         self.renewer = renewer_of(self.store)
@@ -116,15 +116,6 @@ def test_renewals_have_the_same_size_for_any_number_of_claims(process: Process, 
         sizes.append([len(command) for command in process.cluster.commands])
     assert sizes[0] == sizes[1] == [sizes[0][0]] * 6
     assert all(process.held(leases)) and all(one.holds for one in leases)
-
-
-def test_cluster_of_level_6_gets_the_earlier_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
-    process = Process(monkeypatch, 6)
-    leases = process.take_group()
-    process.cluster.commands.clear()
-    process.live(SECONDS)
-    assert [peek_method_names(command) for command in process.cluster.commands] == [{"claims_renew"}] * 3
-    assert all(process.held(leases))
 
 
 def test_process_with_an_access_rule_names_each_claim(process: Process) -> None:

@@ -412,7 +412,7 @@ def test_leases_acquired_at_different_times_are_renewed_by_one_command(monkeypat
 
     monkeypatch.setattr(keeper, "monotonic", lambda: now[0])
     monkeypatch.setattr(keeper.LeaseRenewer, "_run_thread", lambda renewer: None)
-    monkeypatch.setattr(keeper, "has_level", lambda store, level: False)  # so that each renewal names its claims
+    monkeypatch.setattr(keeper, "GROUP_CLAIMS_MIN", 100)  # so that each renewal names its claims
     renewer = keeper.LeaseRenewer(Store())  # type: ignore[arg-type]
     names = [f"lock {number}" for number in range(10)]
     for name in names:

@@ -196,7 +196,7 @@ def test_query_changes_a_copy(level: int, read: str) -> None:
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("in_time_passed", [False, True])
 def test_change_in_place_without_assignment_takes_effect(level: int, in_time_passed: bool) -> None:
-    """Programs for earlier releases rely on such changes, and so do their logs."""
+    """Programs rely on such changes, and so do their stored logs."""
 
     def change(shop: Shop) -> None:
         first, second = shop.dict("d")["a"], shop.dict("d")["a"]

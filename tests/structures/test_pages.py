@@ -131,11 +131,6 @@ def test_a_sorted_set_is_read_whole_while_members_are_removed(store: Structures)
     assert found == list(range(3000))
 
 
-def test_members_of_an_earlier_release_give_sorted_sets_by_rank(store_without: Any) -> None:
-    points = fill(store_without("sorted_page"), "sorted set", list(range(2500)))
-    assert list(points.items()) == [(number, number) for number in range(2500)]
-
-
 def test_dead_letters_can_be_retried_while_they_are_read(store: Structures) -> None:
     jobs = store.queue("jobs", attempts_max=1)
     store.queue_put("jobs", list(range(2500)))
@@ -148,8 +143,7 @@ def test_dead_letters_can_be_retried_while_they_are_read(store: Structures) -> N
     assert found == list(range(2500))
 
 
-def test_clients_of_earlier_releases_read_everything(store: Structures) -> None:
-    """They pass position and count on, and read until a page is empty."""
+def test_reader_that_passes_position_and_count_on_misses_no_key(store: Structures) -> None:
     fill(store, "dict", list(range(4000)))
     position, removed, found = 0, 0, []
     while True:

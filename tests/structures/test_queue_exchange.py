@@ -106,11 +106,8 @@ def test_take_is_bounded_in_bytes_and_the_rest_uses_no_attempt(store: Structures
     assert [[one.attempt for one in batch] for batch in batches] == [[1], [1, 1], [1]]
 
 
-@pytest.mark.parametrize(("level", "attempt"), [(2, 2), (3, 1)])
-def test_worker_goes_on_after_a_message_that_it_cannot_decode(
-    monkeypatch: pytest.MonkeyPatch, level: int, attempt: int
-) -> None:
-    cluster = MemoryCluster(Structures, feature_level=level)
+def test_worker_goes_on_after_a_message_that_it_cannot_decode(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = MemoryCluster(Structures)
     store, read = cluster.object(), link.read_answer
 
     def read_without_the_class(answer: bytes) -> Any:
@@ -125,7 +122,7 @@ def test_worker_goes_on_after_a_message_that_it_cannot_decode(
         Worker([queue], lambda message: done.append(message.value)).run(until_empty=True)
     assert done == ["first", "last"]
     cluster.pass_time(UNREADABLE_SECONDS)
-    assert queue.take(block=False).attempt == attempt
+    assert queue.take(block=False).attempt == 1
 
 
 def test_backlog_that_a_worker_cannot_decode_is_spaced_out_and_logged_once(
@@ -334,14 +331,13 @@ def test_delayed_write_of_a_take_does_not_end_the_claim_of_its_message(cluster: 
     assert store.claim_standing("b", taken.lease.claim) == list(taken.lease.token or ())
 
 
-def test_take_below_feature_level_3_resumes_at_the_queue_whose_answer_was_lost() -> None:
-    cluster = MemoryCluster(Structures, feature_level=2)
+def test_take_from_two_clusters_resumes_at_the_queue_whose_answer_was_lost() -> None:
+    cluster, first = MemoryCluster(Structures), MemoryCluster(Structures).object().queue("first")
     cluster.object().queue("second").put("taken")
     lose_answer(cluster, b"second")
-    store = cluster.object()
-    take = Take([store.queue("first"), store.queue("second")], 1)
+    take = Take([first, cluster.object().queue("second")], 1)
     assert take.look() is None
-    store.queue("first").put("later")
+    first.put("later")
     assert values_of(take) == ["taken"]
 
 
@@ -413,9 +409,8 @@ def test_stopped_worker_releases_the_message_that_its_acknowledgement_took(store
     assert queue.sizes() == (1, 0, 0, 0)
 
 
-@pytest.mark.parametrize("level", [1, 2, 3])
-def test_changes_are_applied_only_while_the_message_is_held(level: int) -> None:
-    cluster = MemoryCluster(Structures, feature_level=level)
+def test_changes_are_applied_only_while_the_message_is_held() -> None:
+    cluster = MemoryCluster(Structures)
     store = cluster.object()
     queue = store.queue("tasks", lease_seconds=3600)
     queue.put("a task")

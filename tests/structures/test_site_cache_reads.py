@@ -86,8 +86,8 @@ def test_value_of_an_overridden_set_is_not_kept(tmp_path: Path) -> None:
             assert cache.get("key") == 2 * value
 
 
-@pytest.mark.parametrize(("level", "deletion_count"), [(5, None), (6, 0)])
-def test_look_up_waits_for_its_feature_level(level: int, deletion_count: int | None) -> None:
+@pytest.mark.parametrize("level", [5, 7])
+def test_look_up_also_answers_from_a_state_that_records_no_deletions(level: int) -> None:
     cache = SiteCache(MemoryCluster(Structures, feature_level=level).object(), "pages")
     cache.set("key", 1)
-    assert cache.look_up(["key", "missing"]) == ({"key": 1}, deletion_count)
+    assert cache.look_up(["key", "missing"]) == ({"key": 1}, 0)

@@ -268,7 +268,6 @@ class Dispatcher:
                 method = self._methods.find("query", call)
         except (Malformed, ClassMismatch) as error:
             self._lacked_a_method |= isinstance(error, ClassMismatch)
-            # Callers of release 0.2.0 recognise this error by the beginning of its message.
             raise ReadFailed(f"this is no query that this node's {live.name} has: {error}") from None
         call[0] = live.state
         context.begin(context.index, QUERY)

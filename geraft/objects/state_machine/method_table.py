@@ -76,8 +76,8 @@ class MethodTable:
         sealed: the method's identifier in the log (see seal_method).
         level: the feature level of the cluster.
 
-        The feature level is checked here, and never when an entry is applied. The reason is that release 0.2.0 wrote
-        and acknowledged commands of level 2 while the cluster was at level 1.
+        The feature level is checked here, and never when an entry is applied. Logs of 0.2.0 have acknowledged
+        commands of level 2 among the entries of level 1.
         """
         try:
             method, length = self._methods.get(sealed) or self._look_up(sealed)

@@ -5,8 +5,7 @@ snapshots        the state after one entry, encoded while later commands change 
 snapshot_items   the records of a large dict or list, for a snapshot and for the copy of the undo log
 value_sizes      quick looks at many stored values: their size, and whether they can change
 argument_checks  checks of the arguments of commands before a command runs
-levels           the feature level that introduced each command and parameter
-cluster_level    the feature level of a cluster, for callers that choose between two commands
+levels           the feature levels that the newest commands and parameters need
 counted_commands the commands after which a failed web request may still be repeated
 deletions        the buckets in which deletions from caches are recorded, for fills
 hashes           the share of a structure in the hash of the state

@@ -1,4 +1,4 @@
-"""Checks the arguments of commands before they run, from feature level 2 on.
+"""Checks the arguments of commands before they run, under the rule `bounded_calls`.
 
 If a command raises in the middle of its work, the node has to rebuild the whole state to undo it. The handles of this
 package pass valid arguments, but a client may send any call. A call that would fail is therefore refused before it

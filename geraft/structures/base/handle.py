@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Generic, ParamSpec, TypeVar
 
 from geraft.errors import ArgumentRefused, Refused
-from geraft.objects.link import RemoteQuery, is_node
+from geraft.objects.link import is_node
 from geraft.objects.replicated import ReplicatedObject
 from geraft.structures.base.state import SECONDS_MAX, StructureState, describe_argument
 from geraft.structures.base.wrong_kind import decode_wrong_kind
@@ -68,12 +68,6 @@ def with_repeated_writes[Store: ReplicatedObject](store: Store) -> Store:
     if link is not None and is_node(link._shared.cluster):
         return store.with_options(exactly_once=True)
     return store
-
-
-def is_unknown_query(query: object) -> bool:
-    """Return whether the node that answers reads runs a release that lacks this query. Sends a read request to find
-    out."""
-    return isinstance(query, RemoteQuery) and not query.exists_on_node()
 
 
 def checked_key[T](key: T) -> T:

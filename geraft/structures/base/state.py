@@ -59,7 +59,7 @@ A smaller loss may come from the late reply of a member. Items do not age when t
 HASH_METHOD = 1 << 31
 """A bit in state_hash_version that identifies the present hash method. It is set for subclasses too.
 
-The bit is needed because releases before 0.3.0 computed different hashes for the same state.
+Logs of releases before 0.3.0 have hashes of another method, which must not be compared with these.
 """
 DELETED = "_geraft_deleted"
 """Name of the snapshot attribute that lists deleted initial state: the attributes and structures that __init__()
@@ -644,8 +644,8 @@ class StructureState(ReplicatedObject):
                 elif owner is None:
                     restored.add(name)
                 apply_piece(attributes, record, name, value)
-        # What __init__ has made stays, as a newer class may have more of it, unless it was deleted. Earlier releases
-        # pass DELETED on from snapshot to snapshot, so it may name something that exists again.
+        # What __init__ has made stays, as a newer class may have more of it, unless it was deleted. Releases before
+        # 0.3.0 passed DELETED on from snapshot to snapshot, so it may name something that exists again.
         deleted_attributes, deleted_names = vars(self).pop(DELETED, ((), ()))
         for name in set(deleted_attributes) - restored:
             vars(self).pop(name, None)

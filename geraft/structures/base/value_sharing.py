@@ -2,7 +2,7 @@
 these values by copies, so that the user's code keeps no reference into the stored state.
 
 The command shares the values that it reads or stores, so a change in place takes effect without an assignment, as in
-`self.dict("d").setdefault(key, []).append(1)`. Programs and logs of earlier releases depend on that.
+`self.dict("d").setdefault(key, []).append(1)`. Programs and their stored logs depend on that.
 
 The sharing ends with the command: each shared value that is still stored is then replaced by a copy. The command may
 have kept a reference to any part of the value, or put an unsupported object into any part, and Python's containers do

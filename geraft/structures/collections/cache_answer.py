@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-LOOK_UP_LEVEL = 6
-"""The feature level from which every member has the query _geraft_cache_look_up."""
 CHANGED_CHARACTERS_MAX = 64 * 1024
 """Maximum total length of the changed keys in an answer."""
 

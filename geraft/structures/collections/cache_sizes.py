@@ -20,8 +20,6 @@ from geraft.objects.values import Unserializable, has_part, pack
 from geraft.replicated.layered_dict import seeded
 from geraft.structures.base.copies import copy_value
 
-BYTE_LIMIT_LEVEL = 7
-"""The feature level from which a write may limit the bytes of a cache."""
 SMALL_ITEM_BYTES = 4096
 """Maximum size of an item that the limit in bytes never drops, because it may be a session or a counter."""
 LARGE_SHARE_DIVISOR = 4

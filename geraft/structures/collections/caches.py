@@ -7,18 +7,17 @@ from heapq import nsmallest
 from typing import Any, Generic, TypeVar
 
 from geraft.common.time_limits import time_limits
-from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused
+from geraft.errors import Refused
 from geraft.objects.context import QUERY
 from geraft.objects.methods import command, query
 from geraft.replicated.layered_dict import first_keys
 from geraft.replicated.pending_entries import passed_entries
 from geraft.replicated.query_time import last_entry_age
-from geraft.structures.base.cluster_level import has_level
-from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_ttl, is_unknown_query
+from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_ttl
 from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.structures.collections.cache_answer import CHANGED_CHARACTERS_MAX, CacheAnswer
-from geraft.structures.collections.cache_sizes import BYTE_LIMIT_LEVEL, SizeTotals, are_sizes, measure_items
+from geraft.structures.collections.cache_sizes import SizeTotals, are_sizes, measure_items
 from geraft.structures.collections.dict_state import (
     DictState,
     add_numbers,
@@ -36,7 +35,7 @@ PAGE_KEYS = 10_000
 whole cache."""
 TASK_RESULTS_PREFIX = "django task results "
 """The start of the names of the caches that hold the results of Django's tasks. These results can't be computed again,
-so no wall clock may end them. In the data of earlier releases, only the name distinguishes these caches."""
+so no wall clock may end them. In stored logs and snapshots, only the name distinguishes these caches."""
 
 
 @register_structure
@@ -49,7 +48,7 @@ class CacheState(DictState):
     sizes: dict[Any, int] | None = None
     """The size that each item had when it was written with a limit in bytes, the oldest item first.
 
-    The first such write creates the attribute, so snapshots below BYTE_LIMIT_LEVEL do not have it.
+    The first such write creates the attribute, so snapshots of level 6 and below lack it.
     """
 
     def __init__(self) -> None:
@@ -406,15 +405,14 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     `bytes_max` limits the total size of the keys and serialised values; 0 means no limit. A write that exceeds it drops
     the oldest items of more than 4 KiB, except for the newest of these. Together they may always take a quarter of
     the limit. Only `maxsize` drops smaller items. The limit in bytes counts and drops only the items that were written
-    with such a limit, from feature level 7 on. An item counts with the size that it had when it was written. A command
-    of your subclass can't write a dataclass or an enum with this limit, and gets ArgumentRefused.
+    with such a limit. An item counts with the size that it had when it was written. A command of your subclass can't
+    write a dataclass or an enum with this limit, and gets ArgumentRefused.
 
     A write applies the limits of the Cache object on which you call it, so pass the same limits in all processes.
     Reading an item does not extend its life.
 
     An item's time to live keeps running while the cluster is down, because it is measured by the system clocks of a
-    majority of the nodes. Items expire early if these clocks are set forward. Below feature level 6, the time to live
-    pauses while a cluster of several voters has no leader, as it does for the keys of a dict.
+    majority of the nodes. Items expire early if these clocks are set forward.
 
     Setting the clocks back extends the life of items only if it happens during an outage. Just after an outage, an item
     may be readable for one second beyond its expiry, and len() counts it until the next log entry. On a node that has
@@ -455,19 +453,13 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         keys.
 
         A key that exists throughout the iteration is returned once; keys that are added or removed meanwhile may be
-        missed. Each query scans the whole cache. Raises FeatureLevelTooLow if the node that answers runs a release
-        before 0.3.0.
+        missed. Each query scans the whole cache.
         """
         if type(prefix) is not str:
             raise TypeError(f"the prefix must be text, not {describe_argument(prefix)}")
         after, has_more = None, True
         while has_more:
-            try:
-                page, has_more = call_store(self.store.cache_keys, self.name, prefix, after)
-            except ReadFailed:
-                if not is_unknown_query(self.store.cache_keys):
-                    raise
-                raise FeatureLevelTooLow("listing keys of a cache needs geraft 0.3.0: upgrade all members") from None
+            page, has_more = call_store(self.store.cache_keys, self.name, prefix, after)
             after = page[-1] if page else None
             yield from page
 
@@ -479,7 +471,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         """Set all the keys atomically; they expire after ttl_seconds."""
         items = dict(items)
         arguments = self.name, items, checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
-        if self.bytes_max and has_level(self.store, BYTE_LIMIT_LEVEL):
+        if self.bytes_max and self._may_limit_bytes():
             call_store(self.store.cache_set_limited, *arguments, self.bytes_max, measure_items(self.store, items))
         else:
             call_store(self.store.cache_set, *arguments)
@@ -487,10 +479,17 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     def add(self, key: Any, value: V, *, ttl_seconds: float | None = None) -> bool:
         """Set the key only if it is missing; return whether it was set."""
         arguments = self.name, checked_key(key), value, checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
-        if self.bytes_max and has_level(self.store, BYTE_LIMIT_LEVEL):
+        if self.bytes_max and self._may_limit_bytes():
             sizes = measure_items(self.store, {key: value})
             return call_store(self.store.cache_add_limited, *arguments, self.bytes_max, sizes)
         return call_store(self.store.cache_add, *arguments)
+
+    def _may_limit_bytes(self) -> bool:
+        """Return False within a command of a subclass in a log of level 6 or below, whose writes have no such limit."""
+        if self.store._geraft_link_or_none() is not None:
+            return True
+        context = self.store.context
+        return context.rules.cache_byte_limits or not context._on_node
 
     def incr(self, key: Any, amount: Any = 1) -> V:
         """Add to the number stored under the key, and return the sum. The time to live is unchanged. Raises KeyError if

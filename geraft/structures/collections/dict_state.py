@@ -77,7 +77,7 @@ class DictState(Collection):
         return key in self.items
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
-        if not what:  # earlier versions stored empty ones
+        if not what:  # snapshots of 0.1.0 have empty ones
             return
         if what == WHOLE_DICT:
             self.clear()
@@ -90,7 +90,7 @@ class DictState(Collection):
                 self.remove(one)
 
     def restored(self) -> None:
-        for name in ("changes", "changes_count", "watch"):  # attributes of earlier versions
+        for name in ("changes", "changes_count", "watch"):  # attributes in snapshots of 0.1.0 and before
             vars(self).pop(name, None)
 
     def record_changes_in(self, changes: KeyChanges | None) -> None:
@@ -320,7 +320,7 @@ class DictCommands(StructureState):
 
     @command
     def dict_watch(self, name: str) -> tuple[int, int]:
-        """Does nothing. The logs of earlier versions contain this command."""
+        """Does nothing. Logs of 0.1.0 and before contain this command."""
         return 0, 0
 
     @query

@@ -7,11 +7,11 @@ from typing import Any, TypeVar
 
 from sortedcontainers import SortedList
 
-from geraft.errors import ReadFailed, Refused
+from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.objects.values import pack, unpack
-from geraft.structures.base.handle import StructureHandle, call_store, checked_key, is_unknown_query, slice_parts
-from geraft.structures.base.pages import PAGE_ITEMS, is_last, pack_page
+from geraft.structures.base.handle import StructureHandle, call_store, checked_key, slice_parts
+from geraft.structures.base.pages import is_last, pack_page
 from geraft.structures.base.state import Collection, StructureState, register_structure
 from geraft.structures.base.views import PagedItems, PagedKeys, PagedValues
 from geraft.structures.collections.dict_state import add_numbers
@@ -214,23 +214,13 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
 
     def _pairs(self) -> Iterator[tuple[T, Any]]:
         after: list[Any] = []
-        count = 0
         while True:
-            try:
-                packed = call_store(self.store.sorted_page, self.name, after)
-            except ReadFailed:
-                if not is_unknown_query(self.store.sorted_page):
-                    raise
-                break  # release 0.1.0 lacks that query, so read by rank
+            packed = call_store(self.store.sorted_page, self.name, after)
             for member, score in map(unpack, packed):
                 yield member, score
                 after = [member, score]
-            count += len(packed)
             if is_last(packed):
                 return
-        while page := self.slice(count, count + PAGE_ITEMS):
-            count += len(page)
-            yield from page
 
     def keys(self) -> PagedKeys[T]:
         """Return a view of the members."""

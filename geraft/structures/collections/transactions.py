@@ -70,13 +70,10 @@ class Transaction:
 
     def parts(self) -> tuple[list[DictGuard], list[DictChange], list[Put]]:
         """Return what a commit sends to the cluster: the values that were read, the changes of dicts, and the messages
-        for queues. Raises Refused if a dict or queue has an invalid name.
+        for queues.
         """
         guards = [guard for one in self._dicts.values() for guard in one.guards()]
         changes = [change for one in self._dicts.values() for change in one.changes()]
-        if self._store._geraft_link_or_none() is not None:
-            for name in [change[0] for change in changes if change[2]] + [put[0] for put in self._puts]:
-                check_name(name)
         return guards, changes, self._puts
 
     def commit(self) -> bool:
@@ -87,21 +84,6 @@ class Transaction:
         if not changes and len(guards) < 2:
             return True
         return call_store(self._store.dicts_change, guards, changes)
-
-    def commit_in_steps(self) -> bool:
-        """Commit the transaction, with a separate log entry for each queue message. This also works in a cluster whose
-        nodes run older releases of geraft.
-
-        After an error, call this method again to write the remaining messages.
-        """
-        guards, changes, puts = self.parts()
-        if (guards or changes) and not call_store(self._store.dicts_change, guards, changes):
-            return False
-        self._dicts = {}
-        while puts:
-            call_store(self._store.queue_put, *puts[0])
-            del puts[0]
-        return True
 
 
 class TransactionDict(MutableMapping[Any, Any]):

@@ -12,9 +12,6 @@ from typing import Any
 
 from geraft.structures.base.state import LEASE_GROUPS_NAME, Structure, StructureState, register_structure
 
-GROUPS_LEVEL = 7
-"""The feature level from which claims may be renewed in groups."""
-
 NamedClaim = tuple[str, bytes]
 """The name of a structure, and the id of a claim on it."""
 ClaimsByName = list[tuple[str, list[bytes]]]

@@ -25,9 +25,8 @@ from geraft.errors import (
     NothingHappened,
     OutcomeUnknown,
 )
-from geraft.structures.base.cluster_level import has_level
 from geraft.structures.coordination.group_renewals import GROUP_CLAIMS_MIN, RenewedGroup
-from geraft.structures.coordination.lease_groups import GROUPS_LEVEL, NamedClaim
+from geraft.structures.coordination.lease_groups import NamedClaim
 from geraft.structures.coordination.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands
 from geraft.structures.queueing.queue_state import QueueState
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
@@ -169,10 +168,9 @@ class LeasedItem:
 class LeaseRenewer:
     """Renews all leases of this process in one cluster, in a background thread. Safe in any thread.
 
-    One command renews all leases that are due. From GROUPS_LEVEL on, held leases of the same duration form a lease
-    group, so the size of that command does not depend on their number. The background thread exits a few seconds after
-    the last lease has ended. If a signal handler raises inside one of the methods that callers use, the other leases
-    are still renewed.
+    One command renews all leases that are due. Held leases of the same duration form a lease group, so the size of that
+    command does not depend on their number. The background thread exits a few seconds after the last lease has ended.
+    If a signal handler raises inside one of the methods that callers use, the other leases are still renewed.
     """
 
     def __init__(self, store: LeaseCommands) -> None:
@@ -398,7 +396,7 @@ class LeaseRenewer:
         for seconds in [seconds for seconds, held in by_seconds.items() if len(held) < GROUP_CLAIMS_MIN]:
             del by_seconds[seconds]
             self._groups.pop(seconds, None)  # the nodes let it expire
-        if by_seconds and self._may_use_groups and has_level(self._store_for_attempt(due), GROUPS_LEVEL):
+        if by_seconds and self._may_use_groups:
             try:
                 statuses = self._renew_in_groups(self._store_for_attempt(due), claims, by_seconds)
                 return [statuses.get(one[:2]) for one in claims]

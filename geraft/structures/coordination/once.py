@@ -64,10 +64,10 @@ class OnceState(Leased):
     """The ranges of taken slots (scheduled times), as [first slot, last slot] in ascending order. All times within a
     range count as taken. CLOCK_STEP_SECONDS describes when a new range begins.
 
-    None until a log entry of feature level 2 changes the job, because members of older releases lack this attribute.
+    None until a slot is taken under the rule `date_may_go_back`: snapshots and hashes of level 1 lack this attribute.
     """
     ahead_seconds = -math.inf
-    """The offset of the last slot from the log time at which it was taken. Set from feature level 2 on."""
+    """The offset of the last slot from the log time at which it was taken. Set together with `spans`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -271,9 +271,6 @@ class Once(StructureHandle[OnceCommands]):
     runs only in the first of these hours, while a schedule such as `*/20 * * * *` runs in both. When daylight saving
     time begins, a job in the skipped hour runs at the end of that hour. If the clocks of a majority of the nodes were
     wrong and are corrected, the job follows the corrected time. It does not run twice for the same scheduled time.
-
-    Below feature level 4, a job that has run by a fast clock pauses after the correction, until the time of its last
-    run has really come. To resume the job earlier, delete it with store.delete(). It may then repeat the early runs.
     """
 
     kind = "once"

@@ -125,7 +125,7 @@ def within_limit(answers: list[Any]) -> list[Any]:
             size_bytes += len(
                 value if type(value) is bytes or (type(value) is str and value.isascii()) else pack(value)
             )
-        except Unserializable:  # a command of a subclass has stored it below feature level 3
+        except Unserializable:  # a command of a subclass has stored it in a log of level 2 or below
             size_bytes += ANSWER_BYTES_MAX + 1
         if place and size_bytes > ANSWER_BYTES_MAX:
             return answers[:place] + [None] * (len(answers) - place)

@@ -56,7 +56,7 @@ class QueueState(Leased):
     """The claims that wait for a message, in order of arrival. Maps each claim id to [lease duration, attempts_max].
 
     This class attribute is replaced by an instance attribute only when the first claim waits. Until then the queue has
-    the same hash as on members of feature level 1, which lack the attribute.
+    the hash that logs of level 1 have recorded, which does not cover the attribute.
     """
 
     def __init__(self) -> None:

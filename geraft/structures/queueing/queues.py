@@ -104,8 +104,7 @@ class Message(LeasedItem, Generic[T]):
         change: a transaction function, like the one for store.transact(). Its changes are applied in the same log entry
         as the acknowledgement, and only if this caller still holds the message. If the function raises, or its changes
         are rejected, the caller still holds the message. In a Worker, the same log entry also reserves the worker's
-        next message, so make acknowledge() the last step of your code. Below feature level 3, the changes and the
-        acknowledgement are two writes, so the changes may be applied twice if the worker fails in between.
+        next message, so make acknowledge() the last step of your code.
 
         If the cluster does not answer within the queue's lease_seconds, this method raises OutcomeUnknown. Once the
         cluster is reachable again, this process acknowledges the message in the background. If you passed `change`, it
@@ -171,8 +170,7 @@ class Message(LeasedItem, Generic[T]):
 
     def release(self, *, delay_seconds: float = 0) -> None:
         """Return the unprocessed message to the queue, for delivery after delay_seconds. The current delivery does not
-        count towards attempts_max. Below feature level 3 it does count, also when a task worker releases a message
-        because the worker shuts down or lacks the class of an argument.
+        count towards attempts_max.
 
         If the cluster can't be reached, this method raises an error. The process then releases the message in the
         background once the cluster is reachable again.
@@ -225,8 +223,7 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
 
     `put` assigns its message to the idle worker that has waited longest. If that worker was killed in the last 10 s,
     the message is delivered again 10 s later, and the lost delivery counts as an attempt. With attempts_max=1, that
-    would use up the only attempt, so `put` does not assign the messages of such a queue. Below feature level 3, the
-    next message does not always go to the worker that has waited longest.
+    would use up the only attempt, so `put` does not assign the messages of such a queue.
 
     While the cluster has no majority, a message that is being processed in a `with` block or a Worker stays reserved.
     However, message.check() raises LeaseLost until the process can renew the reservation.
@@ -363,9 +360,8 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     def take_many(self, count: int, block: bool = True, timeout: float | None = None) -> list[Message[T]]:
         """Take up to `count` messages in one log entry. Each message is reserved separately, as with take().
 
-        Returns fewer messages if their values together exceed 4 MiB. Below feature level 3, their total size has no
-        limit. Waits for the first message for at most `timeout` seconds, and raises queue.Empty if no message is ready
-        by then.
+        Returns fewer messages if their values together exceed 4 MiB. Waits for the first message for at most `timeout`
+        seconds, and raises queue.Empty if no message is ready by then.
         """
         return self._take(_deadline(block, timeout), count)
 

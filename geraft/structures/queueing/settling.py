@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from geraft.common.logs import Logger
-from geraft.errors import AnswerLost, FeatureLevelTooLow, NothingHappened, OutcomeUnknown, Rejected
+from geraft.errors import AnswerLost, NothingHappened, OutcomeUnknown, Rejected
 from geraft.structures.base.handle import call_store
 from geraft.structures.base.state import check_seconds
 from geraft.structures.collections.transactions import Transaction
@@ -124,16 +124,10 @@ def _send_acknowledgements(
 ) -> list[bool] | None:
     """Send the acknowledgements, and return whether each message was still held. Returns None if the transaction has
     a conflict."""
-    try:
-        if take is not None and take.reaches(store):
-            return take.exchange(claims, transaction)
-        if transaction is not None:
-            return call_store(store.queues_exchange, claims, *transaction.parts(), [], 0)[0]
-    except FeatureLevelTooLow:
-        # The cluster lacks the combined command, so check the claims, commit, and acknowledge one after the other.
-        status_of = store.with_options(consistency="linearizable").claim_standing
-        if transaction is not None and all(status_of(*claim) for claim in claims) and not transaction.commit_in_steps():
-            return None
+    if take is not None and take.reaches(store):
+        return take.exchange(claims, transaction)
+    if transaction is not None:
+        return call_store(store.queues_exchange, claims, *transaction.parts(), [], 0)[0]
     if len(claims) == 1:
         return [call_store(store.queue_acknowledge, *claims[0])]
     return call_store(store.queue_acknowledge.many, claims)

@@ -11,7 +11,7 @@ from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
-from geraft.errors import AnswerForgotten, AnswerLost, FeatureLevelTooLow, GeraftError, NothingHappened, OutcomeUnknown
+from geraft.errors import AnswerForgotten, AnswerLost, GeraftError, NothingHappened, OutcomeUnknown
 from geraft.objects.link import ON_LEADER
 from geraft.structures.base.handle import call_store
 from geraft.structures.collections.transactions import Transaction
@@ -62,9 +62,7 @@ class Take:
         """Computes the delays for messages that the worker can't decode."""
         self._store = queues[0].store
         self._shares_entries = all(queue.store._geraft_kept() is self._store._geraft_kept() for queue in queues)
-        """Whether one log entry can take from all queues. This requires that they are in one cluster with feature level
-        3.
-        """
+        """Whether one log entry can take from all queues. This requires that they are in one cluster."""
         unique: dict[tuple[int, str], Source] = {}
         for queue in queues:
             unique.setdefault((id(queue.store._geraft_kept()), queue.name), queue)
@@ -96,19 +94,15 @@ class Take:
     def write(self) -> None:
         """Take messages if there are any; otherwise register waiting claims."""
         if self._shares_entries:
-            try:
-                self.exchange([], None)
-                return
-            except FeatureLevelTooLow:
-                pass
-        self._take_from_each()
+            self.exchange([], None)
+        else:
+            self._take_from_each()
 
     def exchange(self, finished: list[Claim], transaction: Transaction | None) -> list[bool] | None:
         """Acknowledge the `finished` messages, commit the transaction, and take messages like write(), all in one
         log entry.
 
-        Returns whether each finished message was still held, or None if the transaction has a conflict. Raises
-        FeatureLevelTooLow.
+        Returns whether each finished message was still held, or None if the transaction has a conflict.
         """
         wanted = [
             (queue.name, claims, queue.lease_seconds, queue.attempts_max)
@@ -120,9 +114,6 @@ class Take:
         self._may_be_overtaken |= was_unsure and len(wanted) > 1
         try:
             is_held, place, answers = call_store(self._store.queues_exchange, finished, *parts, wanted, wait_seconds)
-        except FeatureLevelTooLow:
-            self._shares_entries = self._is_unsure = False
-            raise
         except NothingHappened:
             self._is_unsure = was_unsure
             raise
@@ -261,12 +252,8 @@ class Take:
 
 
 def release_claims(store: ExchangeCommands, claims: list[Claim], delay_seconds: float) -> None:
-    """Return the messages of the claims to their queues, in one log entry. The deliveries count as attempts only
-    below feature level 3."""
-    try:
-        call_store(store.queue_give_back.many, [(*claim, delay_seconds, "", False) for claim in claims])
-    except FeatureLevelTooLow:
-        call_store(store.queue_give_back.many, [(*claim, delay_seconds) for claim in claims])
+    """Return the messages of the claims to their queues, in one log entry. The deliveries use no attempts."""
+    call_store(store.queue_give_back.many, [(*claim, delay_seconds, "", False) for claim in claims])
 
 
 def end_now(store: ExchangeCommands, leases: list[Lease]) -> None:

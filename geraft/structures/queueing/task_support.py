@@ -34,16 +34,12 @@ class UnknownTasks:
     def __init__(self) -> None:
         self._postponer = Postponer()
 
-    def release(self, message: Message[Any], name: str, priority: float, why: str) -> None:
+    def release(self, message: Message[Any], name: str, why: str) -> None:
         """Return the message to its queue with a delay, without counting an attempt."""
         if self._postponer.is_log_due(name):
             log.warning("task %s waits for another worker: %s", name, why)
         with self._postponer.delay(UNKNOWN_SECONDS) as seconds:
-            if message.attempt == 1:
-                release(message, seconds)
-            else:  # below feature level 3 a release counts as an attempt, and only a new message begins at the first
-                queue, value = message.queue.name, message.value
-                message.acknowledge(lambda new: new.put(queue, value, priority=priority, delay_seconds=seconds))
+            release(message, seconds)
 
 
 def refuse(message: Message[Any]) -> None:

@@ -79,15 +79,15 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     The cache accepts these OPTIONS:
 
     - MAX_ENTRIES: Maximum number of items. 0 means no limit. A nearly full cache logs a warning. Default: 10000.
-    - MAX_BYTES: The size in bytes above which the cache drops its oldest items of more than 4 KiB. 0 means no limit. It
-      has no effect below feature level 7. Default: 64 MiB, or 0 if you set MAX_ENTRIES.
+    - MAX_BYTES: The size in bytes above which the cache drops its oldest items of more than 4 KiB. 0 means no limit.
+      Default: 64 MiB, or 0 if you set MAX_ENTRIES.
     - CULL_FREQUENCY: How much a full cache drops. With 3, it drops the oldest third of its items, even items that are
       in use. Default: 3.
     - CONSISTENCY: The consistency of reads from this cache: "linearizable", "lease" or "stale". Default: the site
       setting.
     - BATCH_FILLS: With True, the `set` calls that follow cache misses in a GET or HEAD request are sent as one write
-      (docs/sites/caches.md). This is recommended for sites that cache many values. It needs GeraftMiddleware. It has no
-      effect below feature level 6. Default: False.
+      (docs/sites/caches.md). This is recommended for sites that cache many values. It needs GeraftMiddleware.
+      Default: False.
     - TIMEOUT_SECONDS: Timeout of one call to this cache. Default: the site setting.
 
     A timeout is real time: it also runs while the cluster is stopped, or while its machines sleep.

@@ -203,7 +203,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
             if Worker.is_ended_by(error):
                 raise
             why = f"this one can't load it: {describe_error(error)}"
-            self._unknown.release(message, held["task"], -held["using"]["priority"], why)
+            self._unknown.release(message, held["task"], why)
             return None
 
     def _run(self, found: TaskResult, message: Message[str], keep: Keep) -> None:

@@ -6,8 +6,8 @@
     app.config["SESSION_CACHELIB"] = GeraftCache("sessions")
 
 A value is stored in one of two forms. The signed form is a pickle with a signature, and needs a secret key. The plain
-form contains only the types that replicated objects support. Releases before 0.3.0 write the plain form, and so do
-caches without a secret key.
+form contains only the types that replicated objects support. Caches without a secret key write the plain form, and
+all values that releases before 0.3.0 have stored have it.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ types use it."""
 SIGNED = "signed"
 """Tag at the end of the tuple that stores a signed value: (MARKUP, copy, signed pickle, SIGNED).
 
-`copy` exists for releases before 0.3.0, which can't read the pickle. It is either the value converted to plain types by
-_to_storable, or None, which these releases treat as a missing value.
+`copy` serves the workers that can't load the pickle of a session, for example because they have another key. It is
+either the value converted to plain types by _to_storable, or None.
 """
 SALT = "geraft_flask.cache"
 
@@ -119,14 +119,13 @@ class GeraftCache(BaseCache):
     - default_timeout: Lifetime in seconds of an item that is stored without a timeout. 0 means no expiry.
     - maxsize: The number of items above which the oldest ones are removed. 0 means no limit.
     - bytes_max: The size in bytes above which the cache drops its oldest items of more than 4 KiB. 0 means no limit.
-      With Flask-Caching, the default is 64 MiB unless you set CACHE_THRESHOLD or `maxsize`. It has no effect below
-      feature level 7.
+      With Flask-Caching, the default is 64 MiB unless you set CACHE_THRESHOLD or `maxsize`.
     - secret_key: The key that signs pickled values. If you pass `store`, there is no default key. Default: SECRET_KEY.
     - signed_only: With True, values without a valid signature count as missing, including values written by releases
       before 0.3.0, and a missing key raises ConfigError. Without this option, anyone with access to the cluster can
       forge a value, such as a session.
     - batch_fills: With True, the `set` calls that follow cache misses in a GET or HEAD request are sent as one write,
-      when its view has returned (docs/sites/caches.md). It has no effect below feature level 6.
+      when its view has returned (docs/sites/caches.md).
     - ignore_delete_many_errors: Accepted for compatibility with other caches of cachelib.
 
     Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code in this
@@ -143,7 +142,7 @@ class GeraftCache(BaseCache):
     _keeps_types = False
     """Whether the cache skips values that would be read back as another type."""
     _bytes_max = 0
-    """The limit of an object that an earlier release has pickled."""
+    """The default for this object within a cached value of 0.7.0 or before, whose pickle lacks the attribute."""
     _limit_setting = "maxsize"
     _timeout_setting = "default_timeout"
 
@@ -308,8 +307,8 @@ class GeraftCache(BaseCache):
         exact = self._keeps_types and not is_session
         if items.pickles is None or type(value) in NUMBERS:
             return _to_plain_form(value, exact)
-        # A miss would log the visitor out. So a session stays readable for workers of earlier releases, and for those
-        # that have the same GERAFT_SITE and another key.
+        # A miss would log the visitor out. So a session stays readable for workers that have the same GERAFT_SITE
+        # and another key.
         copy = _plain_copy(value) if is_session and not self._signed_only else None
         if copy is not None and copy is value:
             return value
@@ -466,8 +465,7 @@ def _to_plain_form(value: Any, exact: bool = False) -> Any:
     marked = _to_storable(value, exact)
     if marked is value or type(marked) in SCALARS:
         return marked
-    # Releases before 0.3.0 know no enums. They read the second item, and take None for a missing value.
-    return (MARKUP, None, marked, "") if exact else (MARKUP, marked, "", "")
+    return MARKUP, marked, "", ""
 
 
 def _from_plain_form(value: Any) -> Any:
@@ -475,7 +473,7 @@ def _from_plain_form(value: Any) -> Any:
     if type(value) is not tuple or len(value) != 4 or value[0] not in (RESPONSE, ABORT, MARKUP):
         return value
     kind, status, about, body = value
-    if kind == MARKUP:
+    if kind == MARKUP:  # Flask-Caching's values of 0.3.0 to 0.8.0 are in the third item
         return _from_storable(about if status is None else status)
     if kind == ABORT:
         return default_exceptions[status](about, _from_plain_form(body))

@@ -420,7 +420,12 @@ def test_unsigned_values_of_earlier_releases_are_read_unless_signed_only(site: F
         GeraftCache("cache", store, signed_only=True).get("html")
 
 
-def test_session_keeps_its_types_and_a_copy_for_earlier_releases(store: Structures) -> None:
+def test_unsigned_value_of_flask_caching_that_0_8_0_has_stored_is_read(store: Structures) -> None:
+    store.cache("cache").set("html", ("flask markup", None, [("flask markup", "<i>")], ""))
+    assert GeraftCache("cache", store).get("html") == [Markup("<i>")]
+
+
+def test_session_keeps_its_types_and_a_copy_for_workers_with_another_key(store: Structures) -> None:
     site = site_with_sessions(store, "a", GERAFT_SITE="shop")
     site.add_url_rule("/size", "size", lambda: repr(session.setdefault("size", Size.LARGE)))
     visitor = site.test_client()

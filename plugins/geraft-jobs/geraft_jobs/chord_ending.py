@@ -11,7 +11,7 @@ after a new delivery, or when its worker reports the lost process.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -23,7 +23,7 @@ from celery.exceptions import ChordError, Reject, SoftTimeLimitExceeded, Timeout
 from celery.result import GroupResult, ResultSet, allow_join_result
 from celery.utils.log import get_logger
 
-from geraft.errors import CommandTooLarge, FeatureLevelTooLow, LeaseLost
+from geraft.errors import CommandTooLarge, LeaseLost
 from geraft_jobs import outages
 from geraft_jobs.chord_records import ChordRecords, Part
 from geraft_jobs.outbox import Outbox, Put, ReportOutbox, collecting, put_all
@@ -119,26 +119,23 @@ class ChordEnding:
     def _send_body(self, records: ChordRecords, results: list[Any]) -> bool:
         """Send the body and mark the chord as sent. Returns False if another task ends the chord.
 
-        If the broker is this cluster, that takes one log entry. With another broker, or below feature level 2, sending
-        and marking are two steps. If a worker dies between them, the body is sent again.
+        If the broker is this cluster, that takes one log entry. With another broker, sending and marking are two
+        steps. If a worker dies between them, the body is sent again.
         """
         if not self._is_own_broker():
-            return self._send_under_lock(records, lambda: self._body.delay(results))
+            return self._send_under_lock(records, results)
         held_back = Outbox(store_at(self._backend.place))
         with collecting(held_back):
             self._body.delay(results)
-        try:
-            return records.mark_sent(held_back.puts, unless_reported=True)
-        except FeatureLevelTooLow:
-            return self._send_under_lock(records, lambda: outages.complete(partial(put_once, records, held_back.puts)))
+        return records.mark_sent(held_back.puts, unless_reported=True)
 
-    def _send_under_lock(self, records: ChordRecords, send: Callable[[], object]) -> bool:
+    def _send_under_lock(self, records: ChordRecords, results: list[Any]) -> bool:
         with locked(records):
             progress = records.progress()
             if progress.sent or progress.reporter is not None:
                 return progress.sent
             if not self._was_body_sent:
-                send()
+                self._body.delay(results)
                 self._was_body_sent = True
             records.mark_sent()
         return True
@@ -186,7 +183,7 @@ class ChordEnding:
         puts = self._report_outbox.puts
         try:
             records.mark_sent(puts)
-        except FeatureLevelTooLow, CommandTooLarge:
+        except CommandTooLarge:
             if not records.progress().sent:
                 put_once(records, puts)
                 records.mark_sent()

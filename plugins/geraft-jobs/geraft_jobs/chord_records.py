@@ -1,30 +1,26 @@
 """The records that the cluster keeps about one Celery chord, and their lifetime.
 
 A part is the outcome of one task of the chord's header. The parts of a chord have a dict of their own. The fields of
-Progress are keys of a dict that all chords share. Workers of 0.7.0 use the same parts, and the fields size, added and
-sent.
+Progress are keys of a dict that all chords share. A chord that 0.7.0 or before has stored has the same parts, and only
+the fields size, added and sent.
 
 The entry that adds a part or sets the size also prolongs all other records, so they expire together, one period later.
-The parts have one deadline as a whole dict, so the cost of that does not grow with their number. Below feature level 7
-nothing is prolonged, and each record expires one period after it was written.
+The parts have one deadline as a whole dict, so the cost of that does not grow with their number.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from time import monotonic, time
+from time import time
 from typing import Any, NamedTuple
 
-from geraft.errors import FeatureLevelTooLow
 from geraft.structures import Dict, Lock, Structures
 from geraft.structures.base.handle import call_store, checked_ttl
 from geraft.structures.collections.dict_state import DictChange, DictExpiry, DictGuard
 from geraft.structures.collections.transactions import Transaction
 from geraft_jobs.outbox import Put, add_to
 
-LEVEL_CHECK_SECONDS = 10.0
-"""Interval at which a backend asks again whether the feature level has risen. Each question costs a read."""
 SIZE_WAIT_SECONDS = 30 * 24 * 3600.0
 """How much longer the field `early` lasts than the other records."""
 
@@ -58,24 +54,6 @@ class Progress(NamedTuple):
         return self.early[:-1] if self.added else self.early
 
 
-class ChordWriter:
-    """Writes the changes of one backend's chords, and prolongs their records if the feature level allows it."""
-
-    def __init__(self) -> None:
-        self._next_check_at = 0.0
-
-    def write(
-        self, store: Structures, guards: list[DictGuard], changes: list[DictChange], expiries: list[DictExpiry]
-    ) -> bool:
-        """Apply the changes if the guards hold, and return whether they held."""
-        if monotonic() >= self._next_check_at:
-            try:
-                return call_store(store.dicts_change_and_expire, guards, changes, expiries)
-            except FeatureLevelTooLow:
-                self._next_check_at = monotonic() + LEVEL_CHECK_SECONDS
-        return call_store(store.dicts_change, guards, changes)
-
-
 class ChordRecords:
     """The records of one chord. All methods raise the errors of calls to the cluster.
 
@@ -88,7 +66,6 @@ class ChordRecords:
     def __init__(
         self,
         store: Structures,
-        writer: ChordWriter,
         name: str,
         group: str,
         seconds: float | None,
@@ -97,7 +74,7 @@ class ChordRecords:
         self.store, self.group = store, group
         self.parts: Dict[PartKey, Part] = store.dict(f"{name} chord {group}")
         self._fields: Dict[str, Any] = store.dict(f"{name} chords")
-        self._writer, self._name, self._seconds, self._header = writer, name, seconds, header
+        self._name, self._seconds, self._header = name, seconds, header
 
     def progress(self) -> Progress:
         found = self._fields.get_many(self._key(field) for field in Progress._fields)
@@ -119,7 +96,7 @@ class ChordRecords:
         changes = [*earlier_end, self._removal("early"), self._change("size", size)]
         if self._write_and_prolong([self._guard("early", None)], changes):
             return
-        self.keep_added()  # the count must not expire after it is read, nor before the size below feature level 7
+        self.keep_added()  # the count must not expire after it is read
         while True:
             progress = self.progress()
             expired = sum(count for count, at in progress.expired_counts if at > began_at - (self._seconds or 0) / 2)
@@ -192,8 +169,6 @@ class ChordRecords:
         """End the chord and put the messages in one log entry. Returns False if the chord had ended before.
 
         unless_reported: also do nothing, and return False, if the chord has a reporter.
-
-        With messages, it raises FeatureLevelTooLow below feature level 2.
         """
         guards = [self._guard("sent", None), *([self._guard("reporter", None)] if unless_reported else [])]
         changes = [self._removal(field) for field in Progress._fields if field != "sent"]
@@ -218,7 +193,7 @@ class ChordRecords:
             (self._fields.name, [self._key("added")], seconds),
             (results.name, [header_key], checked_ttl(self._header_seconds())),
         ]
-        return self._writer.write(self.store, guards, changes, expiries)
+        return call_store(self.store.dicts_change_and_expire, guards, changes, expiries)
 
     def _header_seconds(self) -> float | None:
         """Return the time to live of the saved header. Users may restore it, so it lasts at least as long as a

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from itertools import groupby
 from typing import Any, NamedTuple
 
-from geraft.errors import CommandTooLarge, FeatureLevelTooLow
+from geraft.errors import CommandTooLarge
 from geraft.structures import Structures
 
 
@@ -83,32 +82,28 @@ def collect(store: Structures, queue: str, text: str, priority: float) -> bool:
 def put_all(store: Structures, puts: list[Put]) -> None:
     """Put the messages into their queues, in order.
 
-    All messages share one log entry, unless they are too large or the cluster's feature level is 1. Stored messages are
-    removed from `puts`, so after NothingHappened another call can put the rest. Raises the errors of a write.
+    All messages share one log entry, unless they are too large. Stored messages are removed from `puts`, so after
+    NothingHappened another call can put the rest. Raises the errors of a write.
     """
     count = len(puts)
     while puts:
         some = puts[:count]
         try:
-            del puts[: _put_first(store, some)]
+            _put_together(store, some)
+            del puts[:count]
         except CommandTooLarge:
             if len(some) == 1:
                 raise
             count = len(some) // 2
 
 
-def _put_first(store: Structures, puts: list[Put]) -> int:
-    """Put as many of the messages as one entry allows at the cluster's feature level; return their number."""
-    (queue, priority), alike = next(groupby(puts, lambda put: (put.queue, put.priority)))
-    texts = [put.text for put in alike]
-    if len(texts) < len(puts):
-        try:
-            store.transact(lambda transaction: add_to(transaction, puts))
-            return len(puts)
-        except FeatureLevelTooLow:
-            pass
-    store.queue(queue).put_many(texts, priority=priority)
-    return len(texts)
+def _put_together(store: Structures, puts: list[Put]) -> None:
+    """Put the messages in one log entry."""
+    first = puts[0]
+    if all((put.queue, put.priority) == (first.queue, first.priority) for put in puts):
+        store.queue(first.queue).put_many([put.text for put in puts], priority=first.priority)
+    else:
+        store.transact(lambda transaction: add_to(transaction, puts))
 
 
 def add_to(transaction: Any, puts: list[Put]) -> None:

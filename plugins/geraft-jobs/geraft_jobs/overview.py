@@ -74,7 +74,7 @@ class Overview:
         self._kinds: dict[str, str] = {}
         while names := store.names(after=next(reversed(self._kinds), "")):
             self._kinds |= names
-        # Processes of 0.2.0 write only results.
+        # The data of 0.2.0 has only results.
         self._apps = {one for end in (PENDING_SUFFIX, FAILED_SUFFIX, RESULTS_SUFFIX) for one in self._owners(end)}
 
     def queues(self) -> dict[str, TaskQueue]:

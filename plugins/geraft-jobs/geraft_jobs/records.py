@@ -6,9 +6,9 @@
     NAME:failed-runs     a Failure by id, so that the call can be queued again
     NAME:queued-slots    the latest scheduled times (slots) for which each task has been queued
 
-Processes of release 0.2.0 use the same queues and results, so the format of these two must not change. Such processes
-ignore the other dicts, and so do not remove a PENDING mark. Therefore a result takes precedence over PENDING, and
-PENDING expires. The names of the other dicts have no space after NAME, so they can't collide with the name of a queue.
+Calls and results that 0.2.0 has stored have the same format, and no records in the other dicts. Its workers also left
+the PENDING marks of later callers behind, so a result takes precedence over PENDING, and PENDING expires. The names of
+the other dicts have no space after NAME, so they can't collide with the name of a queue.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 import msgpack
 
-from geraft.errors import FeatureLevelTooLow, NothingHappened, OutcomeUnknown, WrongKind
+from geraft.errors import NothingHappened, OutcomeUnknown, WrongKind
 from geraft.objects.values import pack
 from geraft.structures import Dict, Queue, Structures, Transaction
 from geraft.structures.queueing.task_support import SPARE_ATTEMPTS
@@ -53,7 +53,7 @@ class TaskCall(TypedDict):
     """The queue message for one call of a task.
 
     failures: how often the function has raised an exception.
-    priority: the priority with which retries are queued. Release 0.2.0 omits this field.
+    priority: the priority with which retries are queued. Calls that 0.2.0 has stored lack this field.
     """
 
     id: str
@@ -125,10 +125,7 @@ class Records:
 
     def add(self, queue: str, call: TaskCall, delay_seconds: float) -> None:
         """Queue the call, in one log entry."""
-        try:
-            self.store.transact(lambda transaction: self._put(transaction, queue, call, delay_seconds))
-        except FeatureLevelTooLow:  # such a cluster can't change a dict and a queue at once: the run has no status
-            self.queue(queue).put(call, priority=call.get("priority", 0), delay_seconds=delay_seconds)
+        self.store.transact(lambda transaction: self._put(transaction, queue, call, delay_seconds))
 
     def add_for_slot(self, queue: str, call: TaskCall, slot: float) -> None:
         """Queue the call of a scheduled task, unless it has already been queued for this time. Idempotent.

@@ -33,7 +33,7 @@ from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import DictChange, DictGuard
 from geraft_jobs import outages
 from geraft_jobs.chord_ending import ChordEnding, handled_ids
-from geraft_jobs.chord_records import ChordRecords, ChordWriter, Part, PartKey, Progress
+from geraft_jobs.chord_records import ChordRecords, Part, PartKey, Progress
 from geraft_jobs.places import OPEN_SECONDS, Place, check_options, name_of, place_of, store_at
 from geraft_jobs.waiting import CALL_SECONDS_MIN, found_in
 
@@ -86,9 +86,6 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     can't be sent, each error handler of the body runs once. Celery calls a handler with the arguments (request, exc,
     traceback) directly, within the time limit of the header task that ended last. If that process dies meanwhile, the
     handler runs again.
-
-    Below feature level 7, a chord must end within `result_expires` after its start. Otherwise neither its body nor its
-    error handlers run. At feature level 1, the body of a chord may be sent twice.
     """
 
     supports_autoexpire = True
@@ -114,7 +111,6 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Id and progress of the chord to which this backend last added a result or a task."""
         self._chord_starts = LRUCache(CHORD_STARTS_MAX)
         """The Unix times at which this backend began to send the chords whose size it has yet to set, by id."""
-        self._chord_writer = ChordWriter()
         adapt_get(app.AsyncResult)
 
     @property
@@ -406,7 +402,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _chord(self, group: str) -> ChordRecords:
         header = self._results, self.get_key_for_group(group), self.expires or None
-        return ChordRecords(self.store, self._chord_writer, self._name, group, self._chord_seconds, header)
+        return ChordRecords(self.store, self._name, group, self._chord_seconds, header)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         began_at = self._chord_starts.pop(group_id, time())

@@ -219,7 +219,7 @@ class TaskWorker(Worker[Any]):
         task = self._known.get(call["task"])
         if task is None:
             why = "none of this worker's modules defines it"
-            self._unknown.release(message, call["task"], call.get("priority", 0), why)
+            self._unknown.release(message, call["task"], why)
             return
         if message.attempt > DEATHS_MAX:
             outcome = Outcome(error=f"{DEATHS_MAX} workers ended before they were done with {task.name}")

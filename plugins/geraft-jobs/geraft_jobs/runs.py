@@ -50,8 +50,7 @@ class Run(Generic[R]):
 
         "unknown": there is no such run, or its result has expired.
 
-        A run that is more than a week overdue is "unknown" until it ends, and can't be cancelled. At feature level 1,
-        this holds for every run.
+        A run that is more than a week overdue is "unknown" until it ends, and can't be cancelled.
         """
         return self._tasks.records.status(self.id)
 

@@ -22,7 +22,6 @@ from geraft_jobs.chord_ending import ChordEnding
 from geraft_jobs.results import GeraftBackend
 from test_jobs_results import Counting, app_on, sent, solo_worker
 
-from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import NoLeader
 from geraft.testing.cluster import wait_until
 
@@ -38,9 +37,9 @@ class Killed(BaseException):
 class Site:
     """An app with the chord "g". Its body has an error handler that Celery calls directly, and one that it sends."""
 
-    def __init__(self, level: int = FEATURE_LEVEL, other_broker: bool = False) -> None:
+    def __init__(self, other_broker: bool = False) -> None:
         waiting._positions.clear()
-        self.cluster = Counting(feature_level=level)
+        self.cluster = Counting()
         self.broker = Counting() if other_broker else self.cluster
         self.store = self.cluster.object()
         self.app: Celery = app_on(self.cluster)
@@ -92,9 +91,7 @@ class Site:
         return list(self.store.names("celery "))
 
 
-SITES: dict[str, dict[str, Any]] = {"usual": {}, "level 1": {"level": 1}, "other broker": {"other_broker": True}}
-with_prolonging = pytest.mark.parametrize("site", ["usual", "other broker"], indirect=True)
-"""Leaves out the feature level at which no record is prolonged."""
+SITES: dict[str, dict[str, Any]] = {"usual": {}, "other broker": {"other_broker": True}}
 
 
 @pytest.fixture(params=SITES)
@@ -268,7 +265,6 @@ def test_chord_may_be_applied_again_after_an_error(site: Site) -> None:
 # Lifetimes
 
 
-@with_prolonging
 @pytest.mark.parametrize("gap", [0.3, 0.99])
 @pytest.mark.parametrize("header", ["flat", "nested", "added to", "size comes late"])
 def test_chord_ends_as_long_as_its_tasks_keep_ending(site: Site, header: str, gap: float) -> None:
@@ -300,7 +296,6 @@ def test_body_never_gets_only_some_results_after_a_pause(pause: float) -> None:
     assert sent(site.broker) == (["([0, 1, 2],)"] if pause < 1 else [])
 
 
-@with_prolonging
 def test_long_chord_reports_an_early_failure(site: Site) -> None:
     site.app.backend.set_chord_size("g", 10)
     for number in range(10):
@@ -309,7 +304,6 @@ def test_long_chord_reports_an_early_failure(site: Site) -> None:
     assert site.reports() == (1, 1, "FAILURE")
 
 
-@with_prolonging
 def test_size_that_comes_late_prolongs_the_earlier_records(site: Site) -> None:
     site.end(0)
     site.app.backend.add_to_chord("g", None)
@@ -380,7 +374,6 @@ def test_count_of_added_tasks_lasts_as_long_as_the_size(site: Site, pass_time: C
     assert_body_follows(site, range(3))
 
 
-@with_prolonging
 def test_added_task_counts_once_in_a_slow_header_without_a_pause(
     site: Site, pass_time: Callable[[float], None]
 ) -> None:
@@ -476,22 +469,6 @@ def test_count_of_added_tasks_expires_if_the_size_never_comes(site: Site) -> Non
     assert site.records() == []
 
 
-def test_chord_is_prolonged_once_the_feature_level_has_risen(monkeypatch: pytest.MonkeyPatch) -> None:
-    site = Site(level=6)
-    monkeypatch.setattr(chord_records, "monotonic", lambda: now)
-    now = 0.0
-    site.app.backend.set_chord_size("g", 10)
-    site.end(0)
-    assert site.cluster.calls_of(lambda: site.end(1)) == (1, 1)  # it does not ask for the level again
-    site.cluster.app.feature_level_raised(7)
-    for number in range(2, 10):
-        site.cluster.pass_time(0.9 * EXPIRES)
-        now += 0.9 * EXPIRES
-        site.end(number)
-    assert sent(site.broker) == [f"({list(range(10))},)"]
-
-
-@with_prolonging
 def test_chord_that_release_0_7_has_begun_is_prolonged(site: Site) -> None:
     site.store.dict("celery chords").set("g size", 10, ttl_seconds=EXPIRES)
     site.store.dict("celery chord g").set((0, "t0"), ["SUCCESS", "0"], ttl_seconds=EXPIRES)

@@ -566,12 +566,8 @@ def test_results_groups_and_chords(cluster: WatchedCluster, app: Celery) -> None
     assert app.backend.get_task_meta(result.id, cache=False)["status"] == "PENDING"
 
 
-@pytest.mark.parametrize("level", [1, 2])
-def test_a_chord_sends_its_body_once_whatever_its_parts_do_again(
-    cluster: WatchedCluster, app: Celery, level: int
-) -> None:
+def test_a_chord_sends_its_body_once_whatever_its_parts_do_again(cluster: WatchedCluster, app: Celery) -> None:
     """A part runs again if its worker died before it was acknowledged."""
-    cluster.app.feature_level_raised(level)
     backend, total = app.backend, app.tasks["total"]
     body = total.s()
     body.freeze()

@@ -116,7 +116,7 @@ def tasks(app: Celery, count: int, **options: Any) -> Iterator[Any]:
 
 
 def connect(app: Celery, cluster: Counting) -> None:
-    """Declare the queues, and let the first call of each command ask for the feature level."""
+    """Declare the queues, and let the first call of each command ask the members whether they can run it."""
     group(app.signature("work"), app.signature("work", queue="other"), app=app)()
     sent(cluster)
     sent(cluster, "kombu queue other")
@@ -136,13 +136,12 @@ def test_group_and_header_of_a_chord_are_one_entry(app: Celery, cluster: Countin
 
 
 @pytest.mark.usefixtures("only_at_the_end")
-@pytest.mark.parametrize(("level", "entries"), [(1, 3), (2, 1)])
-def test_group_keeps_queues_and_priorities(level: int, entries: int) -> None:
-    cluster = Counting(feature_level=level)
+def test_group_keeps_queues_and_priorities() -> None:
+    cluster = Counting()
     app = app_on(cluster)
     connect(app, cluster)
     mixed = [*tasks(app, 2), *tasks(app, 2, queue="other"), app.signature("work", [9], priority=9)]
-    assert cluster.calls_of(group(mixed, app=app))[0] == entries
+    assert cluster.calls_of(group(mixed, app=app))[0] == 1
     assert (sent(cluster), sent(cluster, "kombu queue other")) == (["(9,)", "(0,)", "(1,)"], ["(0,)", "(1,)"])
 
 

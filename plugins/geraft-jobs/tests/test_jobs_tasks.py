@@ -199,11 +199,10 @@ def test_task_whose_result_cannot_be_stored_runs_once(
     assert ran == [1]
 
 
-@pytest.mark.parametrize("feature_level", [1, 2, 3])
-def test_unknown_task_waits_for_a_worker_that_knows_it(feature_level: int, caplog: pytest.LogCaptureFixture) -> None:
-    cluster = WatchedCluster(Structures, feature_level=feature_level)
+def test_unknown_task_waits_for_a_worker_that_knows_it(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = WatchedCluster(Structures)
     old, new = Tasks(cluster.object), Tasks(cluster.object)
-    run = new.task(name=f"invoice {feature_level}")(lambda order: order).later(17)
+    run = new.task(name="invoice")(lambda order: order).later(17)
     worker = old.worker()
     for _ in range(10):
         worker.run(until_empty=True)
@@ -211,7 +210,7 @@ def test_unknown_task_waits_for_a_worker_that_knows_it(feature_level: int, caplo
     assert not run.is_done
     new.worker().run(until_empty=True)
     assert run.get(1) == 17
-    line = f"task invoice {feature_level} waits for another worker"
+    line = "task invoice waits for another worker"
     assert wait_until("the worker has logged it", lambda: caplog.text.count(line)) == 1
 
 
@@ -335,7 +334,7 @@ def test_cancelled_task_does_not_run_even_after_its_result_has_expired(cluster: 
     assert (run.cancel(), run.cancel(), run.status) == (True, True, "cancelled")
     with pytest.raises(TaskCancelled):
         run.get(1)
-    _, error = tasks.results[run.id]  # as release 0.2.0 reads it
+    _, error = tasks.results[run.id]
     assert error == "the task was cancelled"
     cluster.pass_time(90 * 24 * 3600)
     assert (run.status, run.is_done) == ("cancelled", True)
@@ -472,7 +471,7 @@ def test_decorator_refuses_invalid_options(tasks: Tasks, options: dict[str, Any]
 def test_unusual_queue_names_and_result_times_work(cluster: WatchedCluster, queue: str, result_seconds: float) -> None:
     tasks, ran = Tasks(cluster.object, result_seconds=result_seconds), []
     note = tasks.task(queue=queue, name="note")(lambda number: ran.append(number) or 1 / number)
-    tasks.queue(queue).put(new_call("note", [1], {}))  # without a mark, as release 0.2.0 does
+    tasks.queue(queue).put(new_call("note", [1], {}))  # without a mark, as release 0.2.0 stored it
     note.later(0)
     drain(cluster, tasks, 2)
     assert (ran, len(tasks.records.failed), tasks.queue(queue).sizes()) == ([1, 0], 1, (0, 0, 0, 0))

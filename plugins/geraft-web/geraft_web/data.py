@@ -197,11 +197,7 @@ def _sorted_page(store: Structures, name: str, position: int) -> Page:
     before = store.sorted_slice(name, position - 1, position) if position else []
     if position and not before:
         return [], True
-    try:
-        return _unpacked(store.sorted_page(name, [part for item in before for part in item]))
-    except ReadFailed:  # a member of an earlier release
-        items = store.sorted_slice(name, position, position + PAGE)
-        return items, len(items) < PAGE
+    return _unpacked(store.sorted_page(name, [part for item in before for part in item]))
 
 
 AFTER_THE_END = 2**62
