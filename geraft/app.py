@@ -191,7 +191,7 @@ class RaftApp(AppBase, ABC):
         has the same level at the same entry, also on replay.
 
         If the app's behaviour depends on the feature level, store the level that this method received last. The method
-        is called only for levels from 2 on, so use the rules of level 1 before the first call.
+        is not called for stored entries below level 2, so use the rules of level 1 before the first call.
 
         If this method raises, the node acts as if process_write had raised. During its start, the node instead acts as
         if install_snapshot had raised. If an app overrides this method, its snapshots are made only by copy_snapshot(),

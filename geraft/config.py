@@ -15,6 +15,7 @@ from geraft.common.environment import typed as typed
 from geraft.common.environment import typed_path as typed_path
 from geraft.common.environment import typed_size
 from geraft.common.environment import whole_number as whole_number
+from geraft.common.versions import OLDEST_WRITTEN_LEVEL, explain_held_level
 from geraft.errors import ConfigError
 
 MIB = 1024 * 1024
@@ -69,8 +70,7 @@ BOUNDS: dict[str, tuple[float, float]] = {
 """Lowest and highest value of each setting whose range is narrower than SECONDS_MAX or NUMBER_MAX. 0 is checked
 separately.
 
-A value that an earlier release accepted must stay valid unless it breaks a node. In that case the comment beside the
-bound gives the reason.
+The comment beside a bound gives its reason.
 """
 
 
@@ -276,7 +276,7 @@ class Config:
     """
     feature_level_max: int = _tunable(0, may_be_zero=True)
     """Highest feature level to which this node lets the cluster rise. It holds back new data formats, so that you can
-    return to an earlier release (docs/operations/upgrades.md). 0 holds nothing back."""
+    return to an earlier release (docs/operations/upgrades.md). The lowest level is 7, and 0 holds nothing back."""
     session_table_bytes_max: int = _tunable(0, may_be_zero=True)
     """Maximum size of all sessions together. Beyond it the largest sessions lose stored answers, so raise it if calls
     raise AnswerForgotten. With 0, geraft derives the limit from the other settings.
@@ -304,6 +304,8 @@ class Config:
                 "election_timeout_seconds must be at least four times heartbeat_interval_seconds,"
                 " or one lost heartbeat starts an election"
             )
+        if 0 < self.feature_level_max < OLDEST_WRITTEN_LEVEL:
+            raise ConfigError(explain_held_level(f"feature_level_max is {int(self.feature_level_max)}"))
         if self.clock_drift_max >= 1:
             raise ConfigError("clock_drift_max must be a fraction below 1")
         for name in ("command_bytes_max", "append_bytes_max"):
@@ -329,8 +331,8 @@ class Config:
     def largest_message_bytes(self) -> int:
         """Size of the largest message that is accepted from a member, or as the answer to a request of this process.
 
-        largest_message_bytes can exceed message_bytes_max, because a node may still hold larger entries and values from
-        an earlier release.
+        largest_message_bytes can exceed message_bytes_max, because a node may still hold larger entries and values that
+        were stored before 0.1.0.
         """
         return max(int(self.message_bytes_max), EARLIER_MESSAGE_BYTES)
 

@@ -48,8 +48,8 @@ class ProposalDropped(NothingHappened):
 
 
 class MemberTooOld(ProposalDropped):
-    """A member runs a release that would misread the entry, so the leader did not append it. The message names the
-    member. Upgrade it, then try again."""
+    """The node has stopped, because another member holds the cluster at a feature level that is too low for this
+    release. The message names the steps of the upgrade. Calls raise NodeStopped, whose cause is this error."""
 
 
 class DiskFull(NothingHappened):

@@ -46,7 +46,7 @@ def typed_path(text: str) -> str:
     quote.
 
     If a file or directory has exactly the given text as its path, the text is returned unchanged. The reason is that an
-    earlier release may have created a path that contains the quotes, spaces or ~ literally.
+    existing data directory may have a path that contains the quotes, spaces or ~ literally.
     """
     if os.path.lexists(text):
         return text

@@ -34,8 +34,6 @@ class Rules:
 
         self.native_sql = level >= 3
         """SQL writes compute what SQLite computes, may defer foreign keys, and may not store 'now' in indexes."""
-        self.cluster_identity = level >= 3
-        """The entry that raises the level gives the cluster its random identity."""
         self.strict_values = level >= 3
         """Structures store only values that a snapshot can hold, copy stored keys, add the members of a Python set in
         sorted order, and refuse a transaction with an invalid name before its first change."""

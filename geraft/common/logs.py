@@ -36,12 +36,6 @@ class LogLine(NamedTuple):
     name: str
     message: str
 
-    @property
-    def sentence(self) -> str:
-        """Return `message`. This was the field's name in release 0.2.0, and geraft-web of that release still reads
-        it."""
-        return self.message
-
 
 recent: deque[LogLine] = deque(maxlen=300)
 """The last events, warnings and errors of this process, independent of log levels. The web page shows them."""
@@ -142,8 +136,6 @@ class Logger:
 
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
-
-    # The format string is named `sentence` because released plugins may pass it by that name.
 
     def debug(self, sentence: str, *values: object) -> None:
         """Log at DEBUG."""

@@ -106,6 +106,9 @@ class TimeLimits:
     member_expiry_seconds: float = 1.0
     """Time that the leader has to remove an expired item of a cache, on all nodes at once. After it, the queries of
     each node leave the item out."""
+    member_level_seconds: float = 5.0
+    """How long a follower waits for its leader to raise the cluster to the lowest feature level that it can write at.
+    The follower is not ready meanwhile, and stops afterwards."""
     member_removed_seconds: float = 2.0
     """Longest time for which the link to a removed member stays open for forwarded calls."""
 

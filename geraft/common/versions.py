@@ -18,19 +18,15 @@ class FeatureLevel(NamedTuple):
 
     release: the first release that supports the level.
     enables: descriptions of the changes that this level introduces.
-    wire_version, log_version: the versions that members of this level report in their status, for tools of release
-        0.1.0.
     """
 
     number: int
     release: str
     enables: tuple[str, ...]
-    wire_version: int
-    log_version: int
 
 
 FEATURE_LEVELS = (
-    FeatureLevel(0, "before 0.1.0", (), 0, 0),
+    FeatureLevel(0, "before 0.1.0", ()),
     FeatureLevel(
         1,
         "0.1.0",
@@ -39,8 +35,6 @@ FEATURE_LEVELS = (
             "consumers of feeds store their positions in the log",
             "acts of administrators and rules for keys stand in the log",
         ),
-        1,
-        1,
     ),
     FeatureLevel(
         2,
@@ -52,8 +46,6 @@ FEATURE_LEVELS = (
             "no position of a feed is beyond the log",
             "the write that stores a message assigns it to a worker that waits",
         ),
-        2,
-        2,
     ),
     FeatureLevel(
         3,
@@ -68,8 +60,6 @@ FEATURE_LEVELS = (
             " acknowledgement and next take share an entry",
             "databases of geraft.db live beside the structures",
         ),
-        3,
-        3,
     ),
     FeatureLevel(
         4,
@@ -82,8 +72,6 @@ FEATURE_LEVELS = (
             "the position of a feed keeps the time and the error of a continuous backup",
             "dropped databases do not count towards the limit of databases",
         ),
-        4,
-        4,
     ),
     FeatureLevel(
         5,
@@ -93,8 +81,6 @@ FEATURE_LEVELS = (
             " leaders",
             "with three or more voters, a node's snapshots refer to the files of its databases",
         ),
-        5,
-        5,
     ),
     FeatureLevel(
         6,
@@ -103,8 +89,6 @@ FEATURE_LEVELS = (
             "the items of caches also age by the date and time, and therefore during an outage;"
             " batched fills, for which the state records deletions from caches",
         ),
-        6,
-        6,
     ),
     FeatureLevel(
         7,
@@ -116,8 +100,6 @@ FEATURE_LEVELS = (
             "a cache may have a limit in bytes",
             "one small entry renews all locks and messages that a process holds",
         ),
-        7,
-        7,
     ),
 )
 """All feature levels. Any change in how entries are applied needs a new row. Released rows never change."""
@@ -139,20 +121,9 @@ FEATURE_LEVEL = FEATURE_LEVELS[-1].number
 OLDEST_WRITTEN_LEVEL = 7
 """The lowest level at which this release writes, and that it requires of other members. It still applies the stored
 entries of every level (common/level_rules.py)."""
-IDENTITY_LEVEL = 3
-"""The feature level from which a cluster has a cluster identity."""
-BIRTH_LEVEL = 4
-"""The feature level from which a configuration has a birth (core/membership.py)."""
-READ_LEASE_LEVEL = 5
-"""The feature level from which a configuration may switch read leases on."""
+_UPGRADE_AT_ONCE = f"stop the whole cluster, install geraft {__version__} on all machines, and start it again"
 REFERENCES_LEVEL = 5
 """The feature level from which a snapshot may refer to the files of databases. Earlier releases can't read it."""
-HASHED_VARIABLES_LEVEL = 7
-"""The feature level from which the default state hash of an object covers its declared variables."""
-HASHED_FIELDS_LEVEL = 7
-"""The feature level from which a state hash lists the schemas of the types that its node has used."""
-WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
-LOG_VERSION = FEATURE_LEVELS[-1].log_version
 
 
 def allowed_level(feature_level_max: int) -> int:
@@ -160,15 +131,28 @@ def allowed_level(feature_level_max: int) -> int:
     return min(FEATURE_LEVEL, feature_level_max or FEATURE_LEVEL)
 
 
-def level_of_log_version(log_version: int) -> int:
-    """Return the highest feature level of a member whose status reports only a log version and no feature levels."""
-    return max(level.number for level in FEATURE_LEVELS if level.log_version <= log_version)
+def explain_old_member(member: str, node: str) -> str:
+    """Return the message with which the node refuses a member that lacks OLDEST_WRITTEN_LEVEL."""
+    return (
+        f"{member} runs a release before {FEATURE_LEVELS[OLDEST_WRITTEN_LEVEL].release}, which can't be in one cluster"
+        f" with {node} of {__version__}: {_UPGRADE_AT_ONCE}. No data is lost"
+    )
+
+
+def explain_held_level(cause: str) -> str:
+    """Return the message with which a node stops if its cluster is held below OLDEST_WRITTEN_LEVEL."""
+    level, release = OLDEST_WRITTEN_LEVEL, FEATURE_LEVELS[OLDEST_WRITTEN_LEVEL].release
+    return (
+        f"{cause}, but geraft {__version__} needs feature level {level}: remove feature_level_max from the settings of"
+        f" all members. If they run {release}, also run `geraft config set feature_level_max=0`, and wait until `geraft"
+        f" status` shows level {level}. If a member runs an earlier release, {_UPGRADE_AT_ONCE}"
+    )
 
 
 class MemberLevels(NamedTuple):
     """The feature levels of one member.
 
-    release: the member's geraft release; "" for a release before 0.1.0.
+    release: the member's geraft release.
     supported: the highest level that this release supports.
     allowed: the highest level that the member's settings permit.
     """
@@ -190,16 +174,11 @@ def describe_cluster_level(statuses: Iterable[Mapping[str, Any]]) -> str:
         id = status.get("id") or status["address"]
         members[id] = None
         if "error" not in status:
-            level = max(level, status.get("feature_level", 0))
-            supported = status.get("feature_level_supported") or level_of_log_version(status.get("log_version", 0))
-            allowed = status.get("feature_level_allowed") or supported
-            members[id] = MemberLevels(status.get("release", ""), supported, allowed)
-    answering = [member.supported for member in members.values() if member is not None]
-    if not answering:
-        return ""
-    if len(answering) == len(members):  # no entry raises a cluster to level 1
-        level = max(level, min(1, *answering))
-    return describe_level(level, members)
+            level = max(level, status["feature_level"])
+            members[id] = MemberLevels(
+                status["release"], status["feature_level_supported"], status["feature_level_allowed"]
+            )
+    return describe_level(level, members) if any(members.values()) else ""
 
 
 def describe_level(level: int, members: Mapping[str, MemberLevels | None]) -> str:
@@ -223,18 +202,18 @@ def describe_level(level: int, members: Mapping[str, MemberLevels | None]) -> st
 def _why_level_is_blocked(member: MemberLevels, level: int) -> str:
     """Return a phrase that explains why this member prevents the level; "" if it does not."""
     if member.supported < level:
-        return f"which runs {member.release or 'a release before 0.1.0'}"
+        return f"which runs {member.release}"
     return f"whose feature_level_max is {member.allowed}" if member.allowed < level else ""
 
 
 def describe_releases(releases: Mapping[str, str]) -> str:
     """Describe which nodes run which release; "" if all run the same one.
 
-    releases: the release of each node, by node id; "" if it is unknown.
+    releases: the release of each node, by node id.
     """
     nodes: dict[str, list[str]] = {}
     for id, release in releases.items():
-        nodes.setdefault(release or "an earlier release", []).append(id)
+        nodes.setdefault(release, []).append(id)
     if len(nodes) < 2:
         return ""
     return "; ".join(f"{', '.join(sorted(ids))}: {release}" for release, ids in sorted(nodes.items()))

@@ -62,8 +62,7 @@ class EntryTime(NamedTuple):
 
     elapsed_us: the total time for which the cluster has had a leader. It increases from entry to entry.
     wall_us: the Unix time that the clocks of a majority have reached. It can decrease from one entry to the next only
-    if the clocks of a majority were wrong. It never decreases in a cluster whose feature level (the version of its
-    rules) is below 2.
+    if the clocks of a majority were wrong.
     """
 
     elapsed_us: int = 0
@@ -77,7 +76,7 @@ class EntryTime(NamedTuple):
 
 
 NO_TIME = EntryTime()
-"""The time of batches that were written by releases without log time. Such a batch inherits the time of the previous
+"""The time of batches that the first release, before 0.1.0, has stored. Such a batch inherits the time of the previous
 batch."""
 
 
@@ -157,11 +156,10 @@ class EntryKind(IntEnum):
     SESSION = 4
     """Writes of a client session. Each write is applied only once, even if the client sends it again."""
     LEVEL = 5
-    """Raises the cluster's feature level, the version of its rules for applying entries. Releases before 0.2.0 refuse a
-    batch of this kind."""
+    """Raises the cluster's feature level, the version of its rules for applying entries."""
     VERDICT = 6
     """The leader's decision about an earlier entry that may need too much time or memory. It says whether the members
-    apply or refuse that entry. Used from feature level 2 on."""
+    apply or refuse that entry."""
 
 
 COMMAND_KINDS = frozenset({EntryKind.COMMAND, EntryKind.SESSION, EntryKind.LEVEL, EntryKind.VERDICT})

@@ -92,10 +92,7 @@ class ReadRequested:
 
 @frozen_dataclass
 class ReadLeaseWanted:
-    """This node has lease reads, so the server is to ask for a read lease.
-
-    Pass this event only from feature level 5 on, because a leader of an earlier release would not wait for the lease.
-    """
+    """This node has lease reads, so the server is to ask for a read lease."""
 
 
 @frozen_dataclass
@@ -137,13 +134,6 @@ class DeadlineUpdated:
 
 
 @frozen_dataclass
-class StepBackAllowed:
-    """The cluster's feature level allows, or does not allow, that the date and time in the log are set back."""
-
-    is_allowed: bool
-
-
-@frozen_dataclass
 class AppCodeEdited:
     """The app's code was edited after it had applied the log up to `index`.
 
@@ -174,10 +164,6 @@ class AppStateDiverged:
 
     index: int
     last_wrong_index: int = 0
-
-
-StateDiverged = AppStateDiverged
-"""The earlier name of AppStateDiverged, for scripts that play scenarios."""
 
 
 @frozen_dataclass
@@ -398,7 +384,6 @@ Event = (
     | Persisted
     | Applied
     | DeadlineUpdated
-    | StepBackAllowed
     | AppCodeEdited
     | StateHashed
     | AppStateDiverged

@@ -247,7 +247,6 @@ class Leadership:
         "tally",
         "term",
         "next_time_entry_at_seconds",
-        "warned_of_wall_clock",
         "transfer",
         "uncommitted",
         "uncommitted_bytes",
@@ -290,7 +289,6 @@ class Leadership:
         self.guaranteed_until_seconds = -math.inf  # the latest exclusive_until_seconds that callers may have read
         self.is_leaving = False  # the next configuration does not contain us, so the exclusive lease is not extended
         self.next_time_entry_at_seconds = now_seconds  # earliest time of the next entry that only advances log time
-        self.warned_of_wall_clock = False
         self.tally = StateHashTally(now_seconds)
         # earliest time at which the app is asked for another snapshot for followers
         self.next_snapshot_at_seconds = now_seconds
@@ -298,11 +296,6 @@ class Leadership:
         self.birth_index = 0
         self.transfer: LeadershipTransfer | None = None
         self.change: PendingMembershipChange | None = None
-
-    @property
-    def sole_until_seconds(self) -> float:
-        """The earlier name of exclusive_until_seconds, for scripts that play scenarios."""
-        return self.exclusive_until_seconds
 
     def sent_at_seconds(self, round: int) -> float:
         """Return when the heartbeat round was sent; -inf if that is unknown.

@@ -34,11 +34,6 @@ LEAP_US = 60_000_000
 
 A smaller difference may come from a late heartbeat.
 """
-CLOCK_BEHIND_US = 60_000_000
-"""Threshold for the leader's alarm that wall clocks are behind the date and time in the log.
-
-A smaller difference may come from the late reply of a server that stalled.
-"""
 STEP_BACK_US = 10_000_000
 """Threshold above which the calendar (the date and time in the log) is set back to the wall clocks of a majority.
 
@@ -79,14 +74,11 @@ class LogClock:
         self._last_term = last_term
         self._applied_us = 0  # the latest elapsed time that the app has reported
         self.due_us = 0
-        self.may_step_back = False
-        """Whether the date and time in the log may be set back. True from feature level 2 on, because only then do
-        all members handle a decreasing time in the same way."""
         self.tick_seconds = tick_seconds
         self._wall_stamped_us = latest.elapsed_us  # elapsed time of the entry that set the calendar last
         # Wall clocks minus our monotonic clock. The difference is stable, so one measurement stays useful for long.
         self.wall_us: int | None = None
-        self.others_wall_us: dict[str, int | None] = {}  # None for members of releases that do not send it
+        self.others_wall_us: dict[str, int | None] = {}  # None for a member that has read no wall clock
         self.revision = 0  # increases whenever a wall clock or a setting changes
 
         # State of a follower.
@@ -113,7 +105,7 @@ class LogClock:
                 self.revision += 1
 
     def record_wall_clock(self, sender: str, wall_us: int, now_seconds: float) -> None:
-        """Record a member's wall clock. wall_us is 0 if the member's release does not send its clock."""
+        """Record a member's wall clock. wall_us is 0 if the member has read none."""
         if wall_us:
             self.others_wall_us[sender] = wall_us - to_microseconds(now_seconds)
         else:
@@ -292,7 +284,7 @@ class LeaderClock:
         if configuration is not self._evaluated_for or self._clock.revision != self._evaluated_revision:
             self._evaluate(configuration)
         ahead_us = self.ahead_us(now_seconds)
-        if not self._clock.may_step_back or ahead_us <= STEP_BACK_US:
+        if ahead_us <= STEP_BACK_US:
             self._ahead_since_seconds = None
         elif self._ahead_since_seconds is None:
             self._ahead_since_seconds = now_seconds
@@ -315,7 +307,7 @@ class LeaderClock:
     def _evaluate(self, configuration: Configuration) -> None:
         """Compute the times that a majority of each group of voters has reached, from the latest measurements.
 
-        A member whose release does not send its clock is assumed to agree with our clock. A member that has not replied
+        A member that has read no wall clock is assumed to agree with our clock. A member that has not replied
         yet is assumed to have reached no time at all. A new leader still has a majority, because the members that
         elected it have replied.
         """

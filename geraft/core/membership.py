@@ -66,12 +66,12 @@ class Configuration:
     outgoing: in a joint configuration, the voters of the old configuration; otherwise empty. A joint configuration
     needs a majority of both the old and the new voters.
     birth: the cluster's random identity and its generation, a number that rises with each restore or recovery. Members
-    compare this field to refuse nodes of another cluster. It is None until a leader has recorded it, and while the
-    cluster follows the rules of an older release (a feature level below 4).
+    compare this field to refuse nodes of another cluster. It is None until a leader has recorded it, and in stored
+    logs below feature level 4.
     lossy_stores: a list of log store ids. When the leader demotes a voter to a learner because it has lost acknowledged
     data, the leader adds the id of that member's log store. A node that finds its log store listed never votes again,
     even if it runs on another copy of the data directory. The list is empty while `birth` is None.
-    has_read_leases: whether leaders may grant read leases (read_leases.py). It is false below feature level 5.
+    has_read_leases: whether leaders may grant read leases (read_leases.py).
 
     Comparisons of configurations ignore `birth`, lossy_stores and has_read_leases.
     """

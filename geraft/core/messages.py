@@ -138,9 +138,8 @@ class Heartbeat(RaftMessage):
     round: the number of the heartbeat round, ascending within a term. The reply echoes it, which confirms leadership
     for reads (6.4).
     acknowledged: the state that the receiver has acknowledged in this term; None if there is none.
-    elapsed_us: log time, which is how long the cluster has had a leader; 0 if the leader's release has no log time.
-    lease_seconds: the length of the lease that the leader asks for; 0 if it needs no lease. It is None if the leader's
-    release does not send the field. The receiver then grants its longest lease.
+    elapsed_us: log time, which is how long the cluster has had a leader.
+    lease_seconds: the length of the lease that the leader asks for; 0 if it needs no lease.
     read_lease: the read lease that the leader grants the receiver, if any.
     members_need_after: the entry after which the leader keeps its log for the members; 0 if it is not sent.
     """
@@ -149,7 +148,7 @@ class Heartbeat(RaftMessage):
     round: int
     acknowledged: AcknowledgedState | None = None
     elapsed_us: int = 0
-    lease_seconds: float | None = None
+    lease_seconds: float = 0.0
     read_lease: ReadLeaseGrant | None = None
     members_need_after: int = 0
 

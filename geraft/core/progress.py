@@ -60,7 +60,7 @@ class FollowerProgress:
         self.next_index = next_index
         self.match_index = 0
         self.state = ReplicationState.PROBE
-        self.attempt = 1  # followers of the first release (before 0.1.0) do not repeat the attempt, and send 0
+        self.attempt = 1
         self.loading_index = 0
         self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each message in flight
         self.inflight_bytes = 0

@@ -76,7 +76,6 @@ from geraft.core.events import (
     SnapshotFetchFailed,
     SnapshotRecorded,
     StateHashed,
-    StepBackAllowed,
     Tick,
     TransferRequested,
 )
@@ -313,7 +312,6 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         (EVERY_ROLE, Persisted, Raft.persisted),
         (EVERY_ROLE, Applied, Raft.applied),
         (EVERY_ROLE, DeadlineUpdated, time_entries.update_deadline),
-        (EVERY_ROLE, StepBackAllowed, time_entries.allow_step_back),
         (EVERY_ROLE, AppCodeEdited, Raft.app_code_edited),
         (EVERY_ROLE, StateHashed, state_checks.record_own_hash),
         (EVERY_ROLE, AppStateDiverged, quarantine.begin),

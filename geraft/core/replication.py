@@ -328,7 +328,7 @@ def _find_common(
     if progress.state is ReplicationState.SNAPSHOT:
         note_offer_refused(raft, leader, reply.sender, rejected)
         return
-    if reply.attempt not in (progress.attempt, 0):
+    if reply.attempt != progress.attempt:
         return
     if rejected.index <= progress.match_index:
         progress.probe_from(progress.match_index + 1)
@@ -542,8 +542,6 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         is_confirmed = raft.store_membership.is_counted or not lacks_demotion
         # This is set last, as other threads may then find us ready.
         raft.store_membership.is_counted = is_confirmed and acknowledged.store_id == raft.store_id
-    elif request.lease_seconds is None and not request.elapsed_us:
-        raft.store_membership.is_counted = True  # a leader of a release before 0.1.0 names no stores
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):
         raft.commit_to(request.commit_index)
     raft.cut.members_need_after = request.members_need_after or raft.cut.members_need_after

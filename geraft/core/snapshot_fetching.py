@@ -66,7 +66,7 @@ def _is_of_other_history(raft: RaftState, offer: OfferSnapshot) -> bool:
     committed, offered = raft.seen_committed, offer.last_entry
     if raft.history.differs_from(offer.term_marks, committed):
         return True
-    # A leader of a release before 0.7.0 sends no marks.
+    # The marks cover only the last terms, and none that the first release has stored.
     return offered.index <= committed.index and raft.log.term_at(offered.index) not in (None, offered.term)
 
 

@@ -362,16 +362,16 @@ class RaftState:
         settings = self.settings
         return min(settings.election_timeout_seconds, LEASE_HEARTBEATS * settings.heartbeat_interval_seconds)
 
-    def grant_lease(self, seconds_max: float | None) -> float:
+    def grant_lease(self, seconds_max: float) -> float:
         """Grant the leader a lease, and return its length.
 
         During the lease we neither vote for another server nor campaign. The lease is never longer than the time that
         we wait after a restart. It is counted from the next tick, because the time of the last tick is already in the
         past.
 
-        seconds_max: the length that the leader asks for; None for the longest lease that we grant.
+        seconds_max: the length that the leader asks for.
         """
-        wanted = self.lease_seconds if seconds_max is None else min(seconds_max, self.lease_seconds)
+        wanted = min(seconds_max, self.lease_seconds)
         if self.granted_lease.needs_new_ballot(wanted):
             self.writes.save_ballot()  # once this is durable, we can grant more
         return self.granted_lease.grant(wanted)

@@ -26,14 +26,13 @@ class ServerReport:
 
     leader_id: the id of its leader; "" if it has no leader.
     listed: the members in its settings.
-    node_id, store_id: "" in releases before 0.3.0.
     run_id: a random id that the server draws at each start.
     identity: the identity of its cluster; "" if it is not known yet.
     committed_index: the index of the latest configuration that is known to be committed.
     has_other_name: whether its cluster name differs from that of the asking server.
-    commit_index: the index up to which it knows its log to be committed; 0 in releases before 0.7.0.
+    commit_index: the index up to which it knows its log to be committed.
     seeks_partner: whether it is a learner that wants its vote together with another learner.
-    term_marks: those of its log if it leads; none in releases before 0.8.0.
+    term_marks: those of its log if it leads.
     """
 
     cluster_id: str
@@ -60,7 +59,7 @@ class ServerReport:
     def shows_leader(self) -> bool:
         """Whether the cluster has a leader, or needs no vote to get one. A learner names its last leader for ever."""
         voter_ids = self.configuration.voter_ids
-        is_led = bool(self.leader_id) and self.node_id in ("", self.leader_id, *voter_ids)
+        is_led = bool(self.leader_id) and self.node_id in (self.leader_id, *voter_ids)
         return is_led or (voter_ids == {self.node_id} and self.configuration.members[self.node_id].store_id != "")
 
 

@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING
 from geraft.core import replication
 from geraft.core.effects import AlarmCause
 from geraft.core.entries import EntryKind
-from geraft.core.log_time import CLOCK_BEHIND_US
 
 if TYPE_CHECKING:
-    from geraft.core.events import DeadlineUpdated, StepBackAllowed
+    from geraft.core.events import DeadlineUpdated
     from geraft.core.leadership import Leadership
     from geraft.core.state import RaftState
 
@@ -25,11 +24,6 @@ def update_deadline(raft: RaftState, updated: DeadlineUpdated) -> None:
     raft.clock.due_us = updated.due_us
 
 
-def allow_step_back(raft: RaftState, event: StepBackAllowed) -> None:
-    """Store whether a leader may set the log's date and time back."""
-    raft.clock.may_step_back = event.is_allowed
-
-
 def tick(raft: RaftState, leader: Leadership) -> None:
     """Append a no-op entry if the app's deadline is due, or if the log's date and time must be set back.
 
@@ -38,13 +32,6 @@ def tick(raft: RaftState, leader: Leadership) -> None:
     clock = leader.clock
     returns = clock.must_step_back(raft.now, raft.configuration)
     ahead_us = clock.ahead_us(raft.now)
-    if ahead_us > CLOCK_BEHIND_US and not raft.clock.may_step_back and not leader.warned_of_wall_clock:
-        leader.warned_of_wall_clock = True
-        raft.alarm(
-            f"the wall clock of {raft.id}, or those of a majority, are {ahead_us / 1e6:.0f} s behind the log: the app's"
-            " date and time stand still until they catch up. Correct the clocks, or upgrade all members",
-            AlarmCause.WALL_CLOCK,
-        )
     if raft.now < leader.next_time_entry_at_seconds or leader.transfer is not None:
         return
     if returns:

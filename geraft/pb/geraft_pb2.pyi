@@ -243,7 +243,7 @@ class _CallKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallKind.Val
     geraft/watches/topics.py has the encoding.
     """
     CALL_KIND_LEASE: _CallKind.ValueType  # 11
-    """A request for the write lease of a database, from feature level 4 on. The message is a LeaseReq; the answer is a
+    """A request for the write lease of a database. The message is a LeaseReq; the answer is a
     LeaseRep. geraft/pages/leases/ has the rules.
     """
 
@@ -274,7 +274,7 @@ also returns at the time limit, and may return earlier. Used by callers that wai
 geraft/watches/topics.py has the encoding.
 """
 CALL_KIND_LEASE: CallKind.ValueType  # 11
-"""A request for the write lease of a database, from feature level 4 on. The message is a LeaseReq; the answer is a
+"""A request for the write lease of a database. The message is a LeaseReq; the answer is a
 LeaseRep. geraft/pages/leases/ has the rules.
 """
 Global___CallKind: _TypeAlias = CallKind  # noqa: Y015
@@ -351,7 +351,7 @@ class Header(_message.Message):
     forgot: _builtins.bool
     """The sender's store has lost acknowledged state, so the sender must not count in any majority."""
     feature_level: _builtins.int
-    """The highest feature level that the sender supports; 0 in releases before 0.2.0, which report it in StatusRep."""
+    """The highest feature level that the sender supports. A member that sends less than 7 is refused."""
     feature_level_allowed: _builtins.int
     """In replies to heartbeats and vote requests: the highest feature level that the sender's settings permit. Else 0."""
     birth: _builtins.str
@@ -416,7 +416,7 @@ class LevelCommand(_message.Message):
     level: _builtins.int
     """At least 1. A level that is not above the cluster's has no effect."""
     identity: _builtins.str
-    """From level 3 on: a random name that the leader draws. The first one in the log becomes the cluster's identity."""
+    """A random name that the leader draws; empty at level 2. The first one in the log becomes the cluster's identity."""
     def __init__(
         self,
         *,
@@ -480,7 +480,7 @@ class EntryBatch(_message.Message):
     kind: Global___EntryKind.ValueType
     elapsed_us: _builtins.int
     """The leader's log time at the append, in microseconds. elapsed_us is the time for which the cluster has had a
-    leader, and wall_us is Unix time. Both are 0 in entries of releases without log time; the time of the previous
+    leader, and wall_us is Unix time. Both are 0 in entries from before release 0.1.0; the time of the previous
     batch then stays in force.
     """
     wall_us: _builtins.int
@@ -496,7 +496,7 @@ class EntryBatch(_message.Message):
 
     @_builtins.property
     def check(self) -> Global___StateCheck:
-        """In a NOOP: each server computes a hash of its state after this entry. Older releases ignore the field."""
+        """In a NOOP: each server computes a hash of its state after this entry."""
 
     def __init__(
         self,
@@ -820,14 +820,14 @@ class SessionTable(_message.Message):
     bytes_max: _builtins.int
     """Size limit, from the entry that opened the newest session."""
     feature_level: _builtins.int
-    """The cluster's feature level; 0 in snapshots of releases without levels."""
+    """The cluster's feature level; 0 in snapshots from before release 0.2.0."""
     identity: _builtins.str
-    """The cluster's identity, from a LevelCommand; empty below feature level 3."""
+    """The cluster's identity, from a LevelCommand; empty in snapshots below feature level 3."""
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Session]: ...
     @_builtins.property
     def time(self) -> Global___AppliedTime:
-        """Log time; absent if the snapshot was made by a release without it."""
+        """Log time; absent if the snapshot was made before release 0.1.0."""
 
     @_builtins.property
     def feeds(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedMark]:
@@ -1049,7 +1049,7 @@ class Configuration(_message.Message):
     LOSSY_STORES_FIELD_NUMBER: _builtins.int
     HAS_READ_LEASES_FIELD_NUMBER: _builtins.int
     has_read_leases: _builtins.bool
-    """From feature level 5 on: leaders may grant read leases, and a new leader waits for those of earlier leaders."""
+    """Whether leaders may grant read leases. A new leader then waits for those of earlier leaders."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -1062,7 +1062,7 @@ class Configuration(_message.Message):
 
     @_builtins.property
     def birth(self) -> Global___Birth:
-        """From feature level 4 on, once the leader has applied the cluster's identity."""
+        """Set once the leader has applied the cluster's identity."""
 
     @_builtins.property
     def lossy_stores(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1230,7 +1230,7 @@ class AppendEntryReq(_message.Message):
 
     @_builtins.property
     def term_marks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TermMark]:
-        """Set in a probe and in a snapshot offer, from release 0.7.0 on: the last terms of the leader's log, in ascending
+        """Set in a probe and in a snapshot offer: the last terms of the leader's log, in ascending
         order and without a gap. They include terms whose entries the leader has compacted.
         """
 
@@ -1342,7 +1342,7 @@ class HeartbeatReq(_message.Message):
     """Time for which the cluster has had a leader, in microseconds; 0 if it is not sent."""
     promise_seconds: _builtins.float
     """Longest time for which the leader asks the receiver not to vote for another server or campaign; 0 if the leader
-    needs no such guarantee. Absent in releases that always ask for it.
+    needs no such guarantee. Always set.
     """
     members_need_after: _builtins.int
     """The entry after which the leader keeps its log for members that are absent or lag; 0 if it is not sent."""
@@ -1644,7 +1644,7 @@ class GetSnapshotRep(_message.Message):
     chunk: _builtins.bytes
     """In all other messages: the next bytes, first of the session table, then of the app."""
     with_sessions: _builtins.bool
-    """In the first message of a backup: the session table follows, as requested. Earlier releases do not send it."""
+    """In the first message of a backup: the session table follows, as requested."""
     @_builtins.property
     def header(self) -> Global___Header:
         """Only in the first message, with the record."""
@@ -1719,9 +1719,7 @@ class CallerHelloReq(_message.Message):
     store: _builtins.bytes
     """The node that the calls are for, as in the metadata geraft-store-bin; empty for any node."""
     for_unary: _builtins.bool
-    """Only in ITEM_KIND_CLUSTER_INFO_REQ: asks for a connection for unary RPCs, which HELLO_REP grants. Releases before
-    0.6.0 ignore this field and answer with CLUSTER_INFO_REP; the caller then uses gRPC.
-    """
+    """Only in ITEM_KIND_CLUSTER_INFO_REQ: asks for a connection for unary RPCs, which HELLO_REP grants."""
     @_builtins.property
     def header(self) -> Global___Header:
         """Set by a member that forwards calls."""
@@ -2463,7 +2461,7 @@ class LeaseRep(_message.Message):
     is_alone: _builtins.bool
     """For the holder: no other writer waits."""
     term_began_us: _builtins.int
-    """For the holder: the Unix time of the first entry of the leader's term; 0 before release 0.8.0."""
+    """For the holder: the Unix time of the first entry of the leader's term."""
     @_builtins.property
     def commits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """For the holder: COMMIT commands that lead to the newest version, in order. Those after `version` may still be lost."""
@@ -2649,7 +2647,7 @@ class Signal(_message.Message):
     fields: _builtins.str
     """Its arguments by name, as a JSON object. An exception is represented by its text."""
     monotonic_seconds: _builtins.float
-    """The time of the event on the monotonic clock of the node's machine; 0 before release 0.8.0."""
+    """The time of the event on the monotonic clock of the node's machine."""
     def __init__(
         self,
         *,
@@ -2946,10 +2944,10 @@ class AddServerReq(_message.Message):
     """The cluster that the server expects; empty for any."""
     must_be_member: _builtins.bool
     """Set by a member that asks for its promotion or reports a new address: the leader refuses the request if the
-    server was removed meanwhile. Releases before 0.6.0 ignore this field.
+    server was removed meanwhile.
     """
     partner_store_id: _builtins.str
-    """Store id of a member that becomes a voter in the same step; else empty. Releases before 0.7.0 ignore this field."""
+    """Store id of a member that becomes a voter in the same step; else empty."""
     def __init__(
         self,
         *,
@@ -3152,7 +3150,7 @@ class ClusterInfoRep(_message.Message):
     leader_address: _builtins.str
     term: _builtins.int
     node_id: _builtins.str
-    """The answering node and the identity of its store. Releases before 0.3.0 leave these and the following fields empty."""
+    """The answering node and the identity of its store."""
     store_id: _builtins.str
     undecided: _builtins.bool
     """The node has an empty log, and has neither founded nor joined a cluster yet. cluster_id is then derived from its
@@ -3165,13 +3163,13 @@ class ClusterInfoRep(_message.Message):
     """As in StatusRep."""
     run_id: _builtins.str
     committed_configuration_index: _builtins.int
-    """The index of the latest configuration that is known to be committed; 0 before release 0.4.0."""
+    """The index of the latest configuration that is known to be committed."""
     leaderless_seconds: _builtins.float
-    """For how long the node has been running without a leader; 0 if it has one, and before release 0.5.0."""
+    """For how long the node has been running without a leader; 0 if it has one."""
     seeks_partner: _builtins.bool
-    """The node is a learner that wants its vote together with another learner; false before release 0.7.0."""
+    """The node is a learner that wants its vote together with another learner."""
     commit_index: _builtins.int
-    """The highest index that the node has known to be committed, also in an earlier run; 0 before release 0.7.0."""
+    """The highest index that the node has known to be committed, also in an earlier run."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property
@@ -3180,7 +3178,7 @@ class ClusterInfoRep(_message.Message):
 
     @_builtins.property
     def term_marks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TermMark]:
-        """As in AppendEntryReq, if the node leads; none before release 0.8.0."""
+        """As in AppendEntryReq, if the node leads."""
 
     def __init__(
         self,
@@ -3218,9 +3216,7 @@ class StatusReq(_message.Message):
 
     MAKES_READ_FIELD_NUMBER: _builtins.int
     makes_read: _builtins.bool
-    """The receiver first makes the current read of a readiness probe, and reports a failure in not_ready_reason. Releases
-    before 0.8.0 ignore this field.
-    """
+    """The receiver first makes the current read of a readiness probe, and reports a failure in not_ready_reason."""
     def __init__(
         self,
         *,
@@ -3346,7 +3342,7 @@ class StatusRep(_message.Message):
     log_size_bytes: _builtins.int
     """Approximate size of the log, estimated from the average size of the commands applied since the start."""
     release: _builtins.str
-    """Release of geraft, and the versions of its messages and entries (geraft/common/versions.py)."""
+    """Release of geraft, and the versions of its messages and entries, which equal feature_level_supported."""
     wire_version: _builtins.int
     log_version: _builtins.int
     state_error: _builtins.str
@@ -3354,7 +3350,7 @@ class StatusRep(_message.Message):
     feature_level: _builtins.int
     """The cluster's feature level at last_applied."""
     feature_level_supported: _builtins.int
-    """The highest feature levels that the node supports, and that its settings permit. 0 before 0.2.0."""
+    """The highest feature levels that the node supports, and that its settings permit."""
     feature_level_allowed: _builtins.int
     clock_ahead_seconds: _builtins.float
     """On a leader: how far its wall clock is ahead of the clocks of a majority, and how far the date and time in the log
@@ -3364,17 +3360,17 @@ class StatusRep(_message.Message):
     state_difference: _builtins.str
     """On a leader: a description of the members whose states differ, if none of them is in quarantine; else empty."""
     identity: _builtins.str
-    """The cluster's random identity, which a restore or a recovery keeps. Empty below feature level 3, and until the node
-    has applied the entry that sets it.
+    """The cluster's random identity, which a restore or a recovery keeps. Empty until the node has applied the entry that
+    sets it.
     """
     not_ready_reason: _builtins.str
     """Why a write at this node would not succeed now; empty if it would."""
     is_quiescent: _builtins.bool
-    """Whether the node of an idle group has suspended its heartbeats and timers. Always false before 0.3.0."""
+    """Whether the node of an idle group has suspended its heartbeats and timers."""
     generation: _builtins.int
-    """0 for a cluster that was founded. Each restore and recovery raises it. 0 before release 0.4.0."""
+    """0 for a cluster that was founded. Each restore and recovery raises it."""
     run_id: _builtins.str
-    """A random id that the node draws at each start. Empty before release 0.4.0."""
+    """A random id that the node draws at each start."""
     vote_error: _builtins.str
     """Why the node lacks the vote that it is meant to have; empty if it has it, or is meant to be a learner."""
     disk_free_bytes: _builtins.int
@@ -3389,25 +3385,23 @@ class StatusRep(_message.Message):
     lists_founders: _builtins.bool
     """Whether the cluster was founded with that list."""
     has_read_lease: _builtins.bool
-    """Whether the node holds a read lease. This and the next two fields are absent before release 0.5.0."""
+    """Whether the node holds a read lease."""
     lease_reads_local: _builtins.int
     """Lease reads that the node and the processes of its machine have answered under its read lease."""
     lease_reads_asked: _builtins.int
     """Lease reads that have reached the node while it could not use a read lease."""
     disk_missing_bytes: _builtins.int
-    """The disk space that the node lacks to fetch a snapshot after an absence; 0 if none, and before release 0.7.0."""
+    """The disk space that the node lacks to fetch a snapshot after an absence; 0 if none."""
     backup_id: _builtins.str
-    """A fingerprint of the place of the backup that the node makes while it leads, or "none". Empty before release 0.7.0,
-    and for a node that was not started by geraft.open.
+    """A fingerprint of the place of the backup that the node makes while it leads, or "none". Empty for a node that was
+    not started by geraft.open.
     """
     declared_name: _builtins.str
-    """The name that the class of the app declares. Empty if it declares none, and before release 0.8.0."""
+    """The name that the class of the app declares. Empty if it declares none."""
     backup_trial_error: _builtins.str
-    """Why the node could not continue the continuous backup as the leader. Empty if it could, if it has no backup URL,
-    and before release 0.8.0.
-    """
+    """Why the node could not continue the continuous backup as the leader. Empty if it could, if it has no backup URL."""
     is_blocking_reads: _builtins.bool
-    """The applying has stalled, and all running queries began after that. Absent before release 0.8.0."""
+    """The applying has stalled, and all running queries began after that."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """On a leader: the state of the other members."""
@@ -3424,7 +3418,7 @@ class StatusRep(_message.Message):
 
     @_builtins.property
     def listed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The ids in the list of members with which the node was started. Empty without a list, and before release 0.5.0."""
+        """The ids in the list of members with which the node was started. Empty without a list."""
 
     @_builtins.property
     def site_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from geraft.app import LogTime
+from geraft.common.level_rules import Rules
 from geraft.core.entries import INDEX_MAX, NO_TIME, EntryTime
 from geraft.pb import geraft_pb2 as pb
 
@@ -17,12 +18,9 @@ class AppliedTime:
         self.generation = 0
         self._begins = False  # whether the next entry with a time starts a new generation
 
-    def advance_to(self, time: EntryTime, feature_level: int = 1) -> bool:
-        """Advance to the time of the next batch, and return whether the time has changed.
-
-        From feature level 2 on, the date and time may go back. On lower levels an earlier date and time is ignored.
-        """
-        later = max(self.entry, time) if feature_level > 1 else self.entry.or_later(time)
+    def advance_to(self, time: EntryTime, rules: Rules) -> bool:
+        """Advance to the time of the next batch, and return whether the time has changed."""
+        later = max(self.entry, time) if rules.date_may_go_back else self.entry.or_later(time)
         if later == self.entry:
             return False
         self.entry = later

@@ -15,7 +15,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from geraft.common.level_rules import RULES
+from geraft.common.level_rules import RULES, Rules
 from geraft.core.entries import EntryBatch, EntryKind, StateHash
 from geraft.core.membership import Birth
 from geraft.errors import GeraftError
@@ -92,18 +92,22 @@ class ClusterState:
         self.feature_level = 0
         """The cluster's feature level (geraft/common/versions.py). Never decreases. Any thread.
 
-        Level 1 has no LEVEL entry. It is set by the first entry that needs level 1, because a leader appends such an
-        entry only if the members support the level.
+        Stored logs have no LEVEL entry for level 1. That level begins with the first entry that needs it.
         """
         self.identity = ""
-        """The cluster's random identity; "" below feature level 3. Never changes once it is set. Any thread.
+        """The cluster's random identity; "" before the first LEVEL entry that has one. Any thread.
 
-        The entry that raises the level to 3 sets it, and it survives a restore.
+        It never changes afterwards, and survives a restore. Entries of feature level 2 have no identity.
         """
         self.refused: tuple[int, ...] = ()
         """Indexes of the latest costly entries that were refused, ascending, at most REFUSED_MAX."""
         # Feeds, skipped and refused writes and access rules as the last call of changes() returned them.
         self._returned: tuple[Any, ...] = ()
+
+    @property
+    def rules(self) -> Rules:
+        """The rules by which the next entry is applied."""
+        return RULES[self.feature_level]
 
     def apply(
         self, index: int, encoded: bytes, write: Callable[[bytes, int], bytes | GeraftError]
@@ -119,14 +123,14 @@ class ClusterState:
         write_parts = decode_session_write(encoded)
         if write_parts is None:
             return self._apply_other(index, pb.SessionCommand.FromString(encoded))
-        return self.sessions.apply_write(index, write_parts, write, self.feature_level)
+        return self.sessions.apply_write(index, write_parts, write, self.rules)
 
     def _apply_other(self, index: int, record: pb.SessionCommand) -> SessionAnswer | GeraftError:
         """Apply a session command that is not a write."""
         if _needs_level_1(record):
             self.feature_level = max(self.feature_level, 1)
         if record.HasField("feed"):
-            mark = self.feeds.take(record.feed, index, RULES[self.feature_level])
+            mark = self.feeds.take(record.feed, index, self.rules)
             return mark if isinstance(mark, GeraftError) else SessionAnswer(index, mark.SerializeToString())
         if record.HasField("act"):
             if record.act.HasField("access"):
@@ -144,7 +148,7 @@ class ClusterState:
         if not record.HasField("limits"):
             self.sessions.expire(record.session)
             return SessionAnswer(index)
-        return self.sessions.open(index, record.session, record.limits, self.feature_level)
+        return self.sessions.open(index, record.session, record.limits, self.rules)
 
     def raise_level(self, command: bytes) -> bool:
         """Apply the command of a LEVEL entry; return whether the feature level has risen."""
@@ -156,7 +160,7 @@ class ClusterState:
         return True
 
     def birth_in(self, cluster_id: str) -> Birth:
-        """Return the birth according to the applied entries. Its identity is "" below feature level 3. Any thread."""
+        """Return the birth according to the applied entries. Its identity may still be "". Any thread."""
         return Birth(cluster_id, self.identity, self.time.generation)
 
     def refuse(self, index: int) -> None:
@@ -242,27 +246,9 @@ class ClusterState:
 
 
 def _needs_level_1(record: pb.SessionCommand) -> bool:
-    """Whether this session command needs feature level 1. The command must not be a write.
-
-    Members of level 0 would misread such a command, and might end sessions because of it.
-    """
+    """Whether this session command raises a stored log from feature level 0 to 1. It must not be a write."""
     opens_by_name = record.HasField("limits") and record.session != 0
     return opens_by_name or record.expire_all or record.HasField("feed") or record.HasField("act")
-
-
-def need_higher_level(batches: Iterable[EntryBatch], level: int) -> bool:
-    """Whether a member that supports feature levels only up to `level` would misread one of the entries."""
-    for batch in batches:
-        if batch.kind is EntryKind.LEVEL:
-            if any(decode_level(command) > level for command in batch.commands):
-                return True
-        elif batch.kind is EntryKind.VERDICT and level < 2:
-            return True
-        elif batch.kind is EntryKind.SESSION and not level:
-            others = (command for command in batch.commands if decode_session_write(command) is None)
-            if any(_needs_level_1(pb.SessionCommand.FromString(command)) for command in others):
-                return True
-    return False
 
 
 def _level_shown_by(record: pb.SessionTable) -> int:

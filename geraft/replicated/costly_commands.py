@@ -14,7 +14,7 @@ exceeds a small cost limit, and raises CostlyCommand. The applier then follows t
 
 The measured cost may differ a little between nodes. A leader therefore refuses only commands that cost more than twice
 the limit, because no node can have applied such a command without a verdict. It appends a verdict for every command
-that costs more than half of the limit, because members of release 0.2.0 do not take step 4.
+that costs more than half of the limit, so that other nodes, which may measure more, seldom need step 4.
 
 The protocol belongs to the toolkit, and not to a NodeExtension: verdicts are a kind of log entry, refusals are part of
 each snapshot, and any app may take part through its attribute `leader_first`.

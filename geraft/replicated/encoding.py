@@ -11,7 +11,7 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
-from geraft.common.versions import FEATURE_LEVEL, IDENTITY_LEVEL, __version__
+from geraft.common.versions import FEATURE_LEVEL, __version__
 from geraft.core.entries import (
     COMMAND_KINDS,
     HASH_VERSION_BYTES,
@@ -236,9 +236,9 @@ def decode_batch(received: bytes | memoryview) -> EntryBatch:
 def encode_level(level: int, identity: str = "") -> bytes:
     """Encode the command of a LEVEL entry, which raises the cluster's feature level.
 
-    identity: becomes the cluster's identity, if the level supports identities and the cluster has none yet.
+    identity: becomes the cluster's identity, if the cluster has none yet.
     """
-    return pb.LevelCommand(level=level, identity=identity if level >= IDENTITY_LEVEL else "").SerializeToString()
+    return pb.LevelCommand(level=level, identity=identity).SerializeToString()
 
 
 def decode_level(command: bytes) -> int:
@@ -254,9 +254,8 @@ def decode_level(command: bytes) -> int:
 
 
 def identity_in_level(command: bytes) -> str:
-    """Return the identity in a command that decode_level accepts; "" if its level has no identities."""
-    record = pb.LevelCommand.FromString(command)
-    return record.identity if record.level >= IDENTITY_LEVEL else ""
+    """Return the identity in a command that decode_level accepts; "" in entries of feature level 2."""
+    return pb.LevelCommand.FromString(command).identity
 
 
 def check_level(level: int) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from geraft.common.level_rules import Rules
 from geraft.errors import GeraftError, ProposalDropped, Refused, Rejected, SessionExpired
 from geraft.pb import geraft_pb2 as pb
 
@@ -174,12 +175,12 @@ class SessionTable:
         index: int,
         write_parts: tuple[int, int, int, bytes],
         write: Callable[[bytes, int], bytes | GeraftError],
-        feature_level: int,
+        rules: Rules,
     ) -> SessionAnswer | GeraftError:
         """Apply a numbered write at most once. See ClusterState.apply() for `write` and for the result.
 
         write_parts: the result of decode_session_write().
-        feature_level: the cluster's feature level before this entry.
+        rules: those of the cluster's feature level before this entry.
         """
         id, number, answered_below, command = write_parts
         session = self._sessions.get(id)
@@ -216,13 +217,13 @@ class SessionTable:
         session.keep(number, answer)
         self._answers += 1
         self._reply_bytes += session.answer_bytes - bytes_before
-        self._make_room(feature_level)
+        self._make_room(rules)
         return answer
 
-    def open(self, index: int, name: int, limits: pb.SessionLimits, feature_level: int) -> SessionAnswer | GeraftError:
+    def open(self, index: int, name: int, limits: pb.SessionLimits, rules: Rules) -> SessionAnswer | GeraftError:
         """Apply the entry at index, which opens a session.
 
-        name: the session's name, a random number; 0 to use the entry's index as the name.
+        name: the session's name, a random number. Logs of feature level 0 have 0, and the index is then the name.
         """
         sessions = self._sessions
         name = name or index
@@ -230,11 +231,11 @@ class SessionTable:
             return ProposalDropped(f"another session has the name {name}: open the session again")
         self.bytes_max = limits.table_bytes_max or SessionLimits().table_bytes_max
         while sessions and len(sessions) >= limits.sessions_max:
-            self._expire_oldest(feature_level)
+            self._expire_oldest(rules)
         sessions[name] = _Session(index, max(limits.writes_max, 1), limits.answer_bytes_max)
         if self._changed is not None:
             self._changed.add(name)
-        self._make_room(feature_level)
+        self._make_room(rules)
         return SessionAnswer(index, pb.OpenSessionRep(session=name, index=index).SerializeToString())
 
     def _skip(self, index: int) -> None:
@@ -271,15 +272,11 @@ class SessionTable:
             if self._changed is not None:
                 self._changed.add(name)
 
-    def _make_room(self, feature_level: int) -> None:
+    def _make_room(self, rules: Rules) -> None:
         """Enforce the table's size limit: expire sessions with many unacknowledged writes, then drop the largest
-        replies.
-
-        At feature level 0 no session expires because of its size, so that the table stays equal to the table of members
-        that run older releases.
-        """
+        replies."""
         sessions = self._sessions
-        while feature_level and self._records_bytes > self.bytes_max // 2 and sessions:
+        while rules.bounded_sessions and self._records_bytes > self.bytes_max // 2 and sessions:
             self.expire(max(sessions, key=lambda name: (len(sessions[name].answers), -sessions[name].used_index)))
         while self._reply_bytes + self._records_bytes > self.bytes_max and self._reply_bytes:
             name, largest = max(sessions.items(), key=lambda item: (item[1].answer_bytes, -item[1].used_index))
@@ -289,14 +286,13 @@ class SessionTable:
             largest.drop_replies(largest.answer_bytes // 2)
             self._add_to_totals(largest, 1)
 
-    def _expire_oldest(self, feature_level: int) -> None:
+    def _expire_oldest(self, rules: Rules) -> None:
         """Expire the least recently used session, but prefer sessions that have written little or nothing.
 
         The sessions form three groups, in this order: sessions with no write, with one write, and with more writes. The
-        session is taken from the first group that has more than a quarter of all sessions. At feature level 0 the
-        groups are ignored.
+        session is taken from the first group that has more than a quarter of all sessions.
         """
-        if not feature_level:
+        if not rules.bounded_sessions:
             self.expire(min(self._sessions, key=lambda name: self._sessions[name].used_index))
             return
         groups: tuple[list[int], ...] = ([], [], [])

@@ -45,7 +45,3 @@ A component that fails stops the node: the loop ends, waiting writes get Outcome
 the node leaves the network, and the cause is logged. A write to the store that hangs for longer than
 Config.storage_stall_seconds counts as a failure.
 """
-
-from geraft.common.moved_modules import keep_earlier_paths
-
-keep_earlier_paths()

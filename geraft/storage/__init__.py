@@ -31,7 +31,7 @@ transitions.py     the effect of each operation on the state of a store
 state_encoding.py  that state as protobuf
 write_numbers.py   numbers in a write-ahead log, which reveal lost writes
 quarantine_record.py  the file that keeps a quarantine through a restart
-formats.py         format versions: which ones this release opens, and when earlier releases must refuse a store
+formats.py         format versions: which ones this release opens
 """
 
 TYPE_CHECKING = False

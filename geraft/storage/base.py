@@ -6,11 +6,10 @@ import hashlib
 import os
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
-from geraft.common.signatures import signature_of
 from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
@@ -91,23 +90,6 @@ class StoredState:
         return only_founded and self.ballot == Ballot(0) and not self.snapshots
 
 
-def _taking_batches(recover: Callable[..., None]) -> Callable[..., None]:
-    """Wrap an old-style `recover` method, which takes a single batch, so that it accepts a sequence of batches.
-
-    Stores had the old signature in the first release, before 0.1.0.
-    """
-
-    def adapted(self: RaftStorage, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
-        if len(batches) != 1:
-            raise StorageError(
-                f"{type(self).__name__}.recover() takes a single batch, but {len(batches)} must be written at once:"
-                " change it to accept a sequence of batches"
-            )
-        recover(self, identity, ballot, batches[0])
-
-    return adapted
-
-
 class RaftStorage(ABC):
     """Durable storage for a node's log, vote and identity. Its methods block, and are never called on a gevent hub.
 
@@ -143,9 +125,6 @@ class RaftStorage(ABC):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         cls.native = vars(cls).get("native", False)
-        recover = vars(cls).get("recover")
-        if recover is not None and "batch" in signature_of(recover).parameters:
-            cls.recover = _taking_batches(recover)  # type: ignore[method-assign]
 
     @property
     def snapshots_path(self) -> str:

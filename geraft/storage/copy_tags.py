@@ -7,7 +7,7 @@ numbers.
 Each write that changes the row of the table `checkpoint` stores a new tag in the id of that row, together with the tag
 that it replaces. So a WAL that has changed the row names the tag of its own file, and not that of another copy.
 
-No release before 0.8.0 reads or changes the id.
+Stores that no release since 0.8.0 has written have the tag 0.
 """
 
 from __future__ import annotations

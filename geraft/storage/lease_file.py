@@ -17,7 +17,7 @@ The checksum also covers the token and the identity of the clock. So a record is
 and in a process whose clock has another origin.
 
 The only voter of a cluster shows a second record, which must not outlive its process. So the node also sends a
-lifeline: a socket that becomes readable when the node stops or its process ends. Release 0.6.0 ignores both.
+lifeline: a socket that becomes readable when the node stops or its process ends.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ TOKEN_BYTES = 16
 HEADER = Struct(f"<8xIQ{TOKEN_BYTES}s")
 """The format, the inode of the file, and the token. With the inode, a header is void in a copy of the file.
 
-Format 1 of release 0.5.0 has its record in the same 36 bytes. Its readers take the leading zeros for an expired lease.
+A file that 0.5.0 has left has format 1, and counts as no lease.
 """
 FIELDS = Struct("<dQQQQ")
 CHECKSUM = Struct("<I")
@@ -253,7 +253,7 @@ class LeaseFileReader:
 
 def write_lease_file(path: str, token: bytes) -> None:
     """Name the node's memory in the file, and create the file if needed. Raises OSError."""
-    descriptor = open_file(path, os.O_WRONLY | os.O_CREAT)  # never truncated, as workers of 0.5.0 may have mapped it
+    descriptor = open_file(path, os.O_WRONLY | os.O_CREAT)
     try:
         os.pwrite(descriptor, HEADER.pack(FORMAT, os.fstat(descriptor).st_ino, token), 0)
     finally:

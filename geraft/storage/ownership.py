@@ -54,7 +54,7 @@ def keep_owner(path: str, snapshots_directory: str = "") -> os.stat_result | Non
 def return_files_to_owner(owner: os.stat_result | None, path: str, snapshots_path: str) -> None:
     """Make the files that the current user owns in the store usable for the store's owner.
 
-    Libraries and earlier releases create such files without regard to the owner.
+    Libraries create such files without regard to the owner, and an old data directory may hold them.
     """
     if owner is not None:
         for file, directory in _files_of(path, snapshots_path):

@@ -43,7 +43,7 @@ from geraft.pb import file_store_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
 from geraft.storage.base import Identity, StoredState
 from geraft.storage.disk import NO_DESCRIPTOR_ADVICE, RESTORE_ADVICE, DiskStorage, advice_for, never_closed_in_child
-from geraft.storage.formats import check_format, contain_level_entry, follows_level_entry
+from geraft.storage.formats import check_format
 from geraft.storage.state_encoding import decode_ballot, decode_state, encode_ballot, encode_state
 from geraft.storage.transitions import (
     EMPTY_STATE,
@@ -64,8 +64,6 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 FORMAT_VERSION: Final = 4
-INITIAL_FORMAT: Final = 3
-"""Format of a new store, until the cluster's feature level exceeds 1. Release 0.1.0 can open it."""
 OLDEST_FORMAT: Final = 1
 BALLOT_KEY: Final = b"mballot"
 STATE_KEY: Final = b"mstate"
@@ -104,7 +102,6 @@ class RocksdbStorage(DiskStorage):
         super().__init__(path, path + ".lock")
         self._database: Rdict | None = None
         self._last_write = WriteNumber.first()
-        self._format = INITIAL_FORMAT
 
     # RaftStorage -----------------------------------------------------------------------------------------------------
 
@@ -115,9 +112,8 @@ class RocksdbStorage(DiskStorage):
         version = _read_format(self.path)
         if not version:
             _create(self.path)
-        elif version < INITIAL_FORMAT:
+        elif version < FORMAT_VERSION:
             self._migrate(version)
-        self._format = max(version, INITIAL_FORMAT)
         self._sync_wal()
         self._check_wal()
         database = _open_database(self.path)
@@ -130,10 +126,19 @@ class RocksdbStorage(DiskStorage):
         return state
 
     def _migrate(self, version: int) -> None:
-        """Migrate to INITIAL_FORMAT. The format file is written last, so an interrupted migration is repeated.
+        """Migrate to FORMAT_VERSION. The format file is written last, so an interrupted migration is repeated."""
+        if version < 3:  # formats 3 and 4 have the same records
+            self._convert_records()
+        with new_file(
+            os.path.join(self.path, FORMAT_FILE), os.path.join(self.path, FORMAT_FILE + ".new")
+        ) as descriptor:
+            write_all(descriptor, [f"{FORMAT_FILE_TEXT}{FORMAT_VERSION}\n".encode()], 0)
+        os.close(descriptor)
+        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, FORMAT_VERSION)
 
-        Format 1 did not number its writes. Format 2 kept the session tables of snapshots within the state.
-        """
+    def _convert_records(self) -> None:
+        """Convert the records of format 1, which did not number its writes, and of format 2, which kept the session
+        tables of snapshots within the state."""
         database = _open_database(self.path)
         try:
             changes = _new_batch()
@@ -154,22 +159,10 @@ class RocksdbStorage(DiskStorage):
             database.write(changes, self._synced)
         finally:
             database.close()
-        self._write_format_file(INITIAL_FORMAT)
-        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, INITIAL_FORMAT)
-
-    def _write_format_file(self, version: int) -> None:
-        """Write the format file, durably."""
-        with new_file(
-            os.path.join(self.path, FORMAT_FILE), os.path.join(self.path, FORMAT_FILE + ".new")
-        ) as descriptor:
-            write_all(descriptor, [f"{FORMAT_FILE_TEXT}{version}\n".encode()], 0)
-        os.close(descriptor)
-        self._format = version
 
     def record_snapshot(self, snapshot: Snapshot) -> None:
         state = self._writable_state()
-        raises_format = self._format < FORMAT_VERSION and follows_level_entry(snapshot)
-        self._commit(_new_batch(), state, after_snapshot_recorded(state, snapshot), raises_format=raises_format)
+        self._commit(_new_batch(), state, after_snapshot_recorded(state, snapshot))
 
     def forget_snapshot(self, index: int) -> None:
         state = self._writable_state()
@@ -197,8 +190,7 @@ class RocksdbStorage(DiskStorage):
         state = self._writable_state()
         changes = _new_batch()
         changes.delete_range(_entry_key(0), _entry_key(INDEX_MAX))
-        raises_format = self._format < FORMAT_VERSION and follows_level_entry(snapshot)
-        self._commit(changes, state, after_reset(state, snapshot), cuts=True, raises_format=raises_format)
+        self._commit(changes, state, after_reset(state, snapshot), cuts=True)
 
     def _write_closing_hint(self, state: StoredState) -> None:
         """Do nothing. This store needs no hint for the next open(), because RocksDB's WAL contains everything."""
@@ -232,8 +224,7 @@ class RocksdbStorage(DiskStorage):
         for batch in resolved:
             key = _entry_key(batch.first_index)
             changes.put(key, _with_checksum(key, encode_batch(batch)))
-        raises_format = self._format < FORMAT_VERSION and contain_level_entry(resolved)
-        self._commit(changes, state, after, cuts=cuts, raises_format=raises_format)
+        self._commit(changes, state, after, cuts=cuts)
 
     def _truncate(self, changes: WriteBatch, cut: int) -> None:
         """Drop the entries from index `cut` on. A batch that begins before `cut` keeps its first part."""
@@ -248,21 +239,11 @@ class RocksdbStorage(DiskStorage):
                     key = _entry_key(batch.first_index)
                     changes.put(key, _with_checksum(key, encode_batch(batch.slice(batch.first_index, cut - 1))))
 
-    def _commit(
-        self,
-        changes: WriteBatch,
-        before: StoredState,
-        after: StoredState,
-        *,
-        cuts: bool = False,
-        raises_format: bool = False,
-    ) -> None:
+    def _commit(self, changes: WriteBatch, before: StoredState, after: StoredState, *, cuts: bool = False) -> None:
         """Commit the changes in one durable write.
 
         before, after: the state of the store before and after the write.
         cuts: whether the changes remove entries.
-        raises_format: whether the store gets a newer format version, which earlier releases refuse. The format file is
-        then written first.
         """
         database = self._connected()
         changes.put(WRITE_KEY, self._last_write.next.stamp)
@@ -278,8 +259,6 @@ class RocksdbStorage(DiskStorage):
                     changes.put(key, _with_checksum(key, snapshot.sessions))
         self._truncations += cuts
         try:
-            if raises_format:
-                self._write_format_file(FORMAT_VERSION)
             database.write(changes, self._synced)
         except BaseException as error:
             self._stop_writing(error)
@@ -515,7 +494,7 @@ def _create(path: str) -> None:
     database.write(changes, _synced())
     database.close()
     with open(os.path.join(temporary, FORMAT_FILE), "w", encoding="ascii") as mark:
-        mark.write(f"{FORMAT_FILE_TEXT}{INITIAL_FORMAT}\n")
+        mark.write(f"{FORMAT_FILE_TEXT}{FORMAT_VERSION}\n")
     for name in os.listdir(temporary):
         sync(os.path.join(temporary, name))
     sync(temporary)

@@ -65,7 +65,7 @@ from geraft.replicated.encoding import (
 )
 from geraft.storage.base import Identity, StoredState, TermStart
 from geraft.storage.disk import DiskStorage, never_closed_in_child
-from geraft.storage.formats import check_format, contain_level_entry, follows_level_entry
+from geraft.storage.formats import check_format
 from geraft.storage.peeking import peek_node_id
 from geraft.storage.sqlite_file import (
     BUSY_TIMEOUT_SECONDS,
@@ -79,12 +79,10 @@ from geraft.storage.sqlite_file import (
 )
 from geraft.storage.sqlite_schema import (
     FORMAT_VERSION,
-    INITIAL_FORMAT,
     UPDATE_STAMP,
     checksum_of,
     last_writes,
     migrate,
-    raise_format,
 )
 from geraft.storage.transitions import (
     after_compact,
@@ -219,7 +217,6 @@ class SqliteStorage(DiskStorage):
         self._last_write = WriteNumber.first()
         self._is_link_due = True
         """Whether the next write is the first one after a start or a checkpoint."""
-        self._format = INITIAL_FORMAT
 
     def peek_node_id(self) -> str:
         """Return the id of the log store's node; "" if it has none or can't be read.
@@ -240,7 +237,7 @@ class SqliteStorage(DiskStorage):
     def _load(self) -> StoredState:
         if not os.path.exists(self.path):
             create_store(self.path)
-        if (version := check_header(self.path)) < INITIAL_FORMAT:
+        if (version := check_header(self.path)) < FORMAT_VERSION:
             self._migrate(version)
         self._check()
         writer = self._connect("rw")
@@ -266,14 +263,14 @@ class SqliteStorage(DiskStorage):
         return state
 
     def _migrate(self, version: int) -> None:
-        """Migrate the store to INITIAL_FORMAT atomically. The old data stays on disk until the change is durable."""
+        """Migrate the store to FORMAT_VERSION atomically. The old data stays on disk until the change is durable."""
         self._check(tables=False)
         with contextlib.closing(self._connect("rw")) as writer:
             writer.execute("PRAGMA synchronous = FULL")
             writer.execute("PRAGMA fullfsync = ON")
             if damaged := migrate(writer):
                 raise self._corrupt(damaged)
-        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, INITIAL_FORMAT)
+        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, FORMAT_VERSION)
 
     def record_snapshot(self, snapshot: Snapshot) -> None:
         state = self._writable_state()
@@ -282,7 +279,6 @@ class SqliteStorage(DiskStorage):
         with self._transaction(after=after, cuts=False, wal_bytes=wal_bytes) as writer:
             writer.execute(INSERT_SNAPSHOT, row)
             writer.execute(UPDATE_BASE, _base_row(after))
-            self._raise_format(writer, self._format < FORMAT_VERSION and follows_level_entry(snapshot))
 
     def forget_snapshot(self, index: int) -> None:
         state = self._writable_state()
@@ -347,7 +343,6 @@ class SqliteStorage(DiskStorage):
         with self._transaction(after=after, cuts=True, wal_bytes=WAL_BYTES_MAX) as writer:
             writer.execute("DELETE FROM log")
             writer.execute(INSERT_SNAPSHOT, row)
-            self._raise_format(writer, self._format < FORMAT_VERSION and follows_level_entry(snapshot))
             self._rewrite_outline(writer, after)
             if self._checkpoint_index > snapshot.index:
                 self._write_checkpoint(writer, snapshot.index)
@@ -411,9 +406,8 @@ class SqliteStorage(DiskStorage):
             if identity is not None:
                 execute(
                     "UPDATE meta SET cluster_id = ?, node_id = ?, store_id = ?, checksum = ?",
-                    (*identity, checksum_of(self._format, *identity)),
+                    (*identity, checksum_of(FORMAT_VERSION, *identity)),
                 )
-            self._raise_format(writer, self._format < FORMAT_VERSION and contain_level_entry(resolved))
             if ballot is not None:
                 execute(UPDATE_BALLOT, _ballot_row(ballot))
             if truncates:
@@ -475,18 +469,8 @@ class SqliteStorage(DiskStorage):
         """
         writer.execute(UPDATE_STAMP, {"stamp": self._last_write.next.stamp})
         if self._is_link_due:
-            writer.execute(f"PRAGMA user_version = {self._format}")
+            writer.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
             self._is_link_due = False
-
-    def _raise_format(self, writer: sqlite3.Connection, due: bool) -> None:
-        """Increase the store's format version if `due` is set.
-
-        Earlier releases, which could not apply the entries of this transaction, then refuse to open the store.
-        """
-        if due:
-            raise_format(writer)
-            # No rollback needed: after a failed transaction the store accepts no more writes.
-            self._format = FORMAT_VERSION
 
     def _make_room(self) -> None:
         """Preallocate space at the end of the WAL. Call it within a transaction, so that no external SQL tool writes
@@ -735,8 +719,7 @@ class SqliteStorage(DiskStorage):
     def _inspect(self, reader: sqlite3.Connection) -> StoredState:
         """Check everything that can be checked without reading the whole log, and return the state."""
         (version,) = reader.execute("PRAGMA user_version").fetchone()
-        check_format(self.path, version, FORMAT_VERSION, INITIAL_FORMAT)
-        self._format = version
+        check_format(self.path, version, FORMAT_VERSION, FORMAT_VERSION)
         (meta,) = self._checked(reader, "meta", "format_version, cluster_id, node_id, store_id", rows=1)
         if meta[0] != version:
             raise self._corrupt(f"its two format versions differ ({meta[0]} and {version})")

@@ -2,8 +2,8 @@
 
 format 1   writes have no sequence numbers; early stores also lack the tables `base` and `snapshots`
 format 2   each write stores its sequence number (stamp); later stores also have the column ballot.silent_seconds
-format 3   the same tables; the number was raised so that all earlier releases refuse the store with a clear message
-format 4   the same tables, in a cluster of feature level 2 or above; release 0.1.0 refuses the store
+format 3   the same tables, in a cluster below feature level 2
+format 4   the same tables; release 0.1.0, which would misapply the entries of higher levels, refuses the store
 """
 
 from __future__ import annotations
@@ -18,9 +18,7 @@ from geraft.storage.copy_tags import FIRST_ID, NEXT_ID
 from geraft.storage.write_numbers import WriteNumber
 
 FORMAT_VERSION: Final = 4
-"""The newest format version that this release supports. A store keeps its version in PRAGMA user_version."""
-INITIAL_FORMAT: Final = 3
-"""Format of a new store, until the cluster's feature level exceeds 1. Release 0.1.0 can open it."""
+"""The format version that this release writes. A store keeps its version in PRAGMA user_version."""
 OLDEST_FORMAT: Final = 1
 APPLICATION_ID: Final = 0x67726674
 """PRAGMA application_id of a geraft store: "grft"."""
@@ -58,11 +56,11 @@ def _tables(stamp: bytes) -> dict[str, Table]:
             {"id": int, "format_version": int, "cluster_id": str, "node_id": str, "store_id": str, "checksum": int},
             {
                 "id": 1,
-                "format_version": INITIAL_FORMAT,
+                "format_version": FORMAT_VERSION,
                 "cluster_id": "",
                 "node_id": "",
                 "store_id": "",
-                "checksum": checksum_of(INITIAL_FORMAT, "", "", ""),
+                "checksum": checksum_of(FORMAT_VERSION, "", "", ""),
             },
         ),
         "ballot": Table(
@@ -147,23 +145,13 @@ def _finish(connection: sqlite3.Connection) -> None:
     for name, select in VIEWS.items():
         connection.execute(f'CREATE VIEW "{name}" AS {select}')
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-    _set_format(connection, INITIAL_FORMAT)
-
-
-def raise_format(connection: sqlite3.Connection) -> None:
-    """Raise the format version, so that earlier releases refuse the store. Call it in the transaction that needs the
-    new format."""
-    _set_format(connection, FORMAT_VERSION)
-
-
-def _set_format(connection: sqlite3.Connection, version: int) -> None:
-    connection.execute(f"PRAGMA user_version = {version}")
-    connection.execute("UPDATE meta SET format_version = ?", (version,))
+    connection.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
+    connection.execute("UPDATE meta SET format_version = ?", (FORMAT_VERSION,))
     _update_checksum(connection, "meta", "format_version, cluster_id, node_id, store_id")
 
 
 def migrate(connection: sqlite3.Connection) -> str:
-    """Migrate a store of an earlier format to INITIAL_FORMAT in one transaction. Its contents stay the same.
+    """Migrate a store of an earlier format to FORMAT_VERSION in one transaction. Its contents stay the same.
 
     Returns "" on success. If the store is damaged, changes nothing and returns a description of the damage. Raises
     sqlite3.Error.

@@ -18,7 +18,7 @@ from geraft.names import is_address
 HOLDER_BYTES = 1000
 """Size of the first part of a lock file: a line with the holder's process id, and a line with its node's address.
 
-Releases up to 0.4.0 read this much and accept no third line. So spaces fill the part, and the member address follows.
+Spaces fill the part, and the member address follows.
 """
 
 
@@ -177,7 +177,7 @@ def holder_of(name: str) -> tuple[int, str]:
 def addresses_of_holder(name: str) -> tuple[str, str]:
     """Return the addresses of the node in the lock file: the one for its machine, and the one for other members.
 
-    An unknown address is "". Nodes of releases up to 0.4.0 write only the first one.
+    An unknown address is "".
     """
     try:
         descriptor = open_file(name, os.O_RDONLY)

@@ -82,7 +82,7 @@ class WalMatch:
             tag = _current_tag(alone)
             if self._tags and tag is not None and tag not in self._tags:
                 raise self._refusal(self._of_file.number)
-            # The tag 0 proves nothing, because all copies that only earlier releases have written share it.
+            # The tag 0 proves nothing, because all copies of a store from before 0.8.0 share it.
             is_continued = tag != 0 and tag in self._tags and self._continues(self._of_file.number)
             if is_continued and _passes(lambda: self._has_layout_of(alone) and self._agrees_on_last_write(alone)):
                 return

@@ -9,7 +9,3 @@ clients/   calls of clients: writes, reads, feeds, admin requests
 serving/   the port of a node: listeners, TLS, authorization, overload protection, health, HTTP
 protocol/  what both ends use: protobuf, frames, outgoing connections, errors, gRPC
 """
-
-from geraft.common.moved_modules import keep_earlier_paths
-
-keep_earlier_paths()

@@ -305,12 +305,6 @@ class Transport:
         """Return whether the lookups of the peer's host name fail at present. Safe in any thread; never blocks."""
         return bool(lookup_failure(self._reached_at(peer)))
 
-    def request_feature_level(self, member: str) -> None:
-        """Ask a member which feature level it supports. Safe in any thread; never blocks."""
-        link = self._links.get(member)
-        if link is not None:
-            link.request_feature_level()
-
     def request_progress(self, leader_id: str, on_answer: Callable[[int, int], None]) -> None:
         """Ask the leader for the indexes of its last applied entry and of its last entry. Safe in any thread; never
         blocks.

@@ -118,13 +118,6 @@ MUTATIONS = (
         ("test_rule_15_reply_to_a_heartbeat_of_an_earlier_term_confirms_no_clock",),
     ),
     Mutation(
-        "the calendar steps back where members apply that differently",
-        "log_time.py",
-        "        if not self._clock.may_step_back or ahead_us <= STEP_BACK_US:",
-        "        if ahead_us <= STEP_BACK_US:",
-        ("test_rule_15_calendar_stands_still_until_all_members_allow_a_step_back",),
-    ),
-    Mutation(
         "the calendar never steps back",
         "log_time.py",
         "        return self._steps_back\n",

@@ -181,7 +181,7 @@ class Handler:
         "first, raft.leader_id = 1, ''",
         "del raft.peers.store_ids['2']",
         "leader.heartbeat_at_seconds = 0.0",
-        "clock = raft.clock; clock.may_step_back = True",
+        "clock = raft.clock; clock.due_us = 0",
         "if (progress := raft.progress_of('2')): progress.match_index = 0",
         "for progress in leader.progress.values(): progress.inflight.clear()",
         "raft.peers.connected.add('2')",

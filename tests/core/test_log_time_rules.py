@@ -23,7 +23,7 @@ from rule_helpers import answer_round, offer, record
 from geraft.core.effects import Alarm, Effect, Persist
 from geraft.core.election import start_pre_vote
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, EntryTime
-from geraft.core.events import Applied, DeadlineUpdated, Propose, SnapshotFetched, StepBackAllowed, Tick
+from geraft.core.events import Applied, DeadlineUpdated, Propose, SnapshotFetched, Tick
 from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, RequestVoteReply
 from geraft.core.raft import Raft
 
@@ -229,18 +229,8 @@ def test_rule_15_reply_to_a_heartbeat_of_an_earlier_term_confirms_no_clock() -> 
     assert time.wall_us == ZERO_US
 
 
-def test_rule_15_calendar_stands_still_until_all_members_allow_a_step_back() -> None:
-    raft = make_leader()
-    assert calendar_us(raft, 6_000_000, 6_000_000) == 6_000_000
-    assert calendar_us(raft, -60_000_000, -60_000_000) == 6_000_000
-    (alarm,) = only(lead_on(raft, 5.0), Alarm)
-    assert "66 s behind" in alarm.message
-    assert calendar_us(raft, -50_000_000, -50_000_000) == 6_000_000
-
-
 def test_rule_15_calendar_steps_back_to_the_clocks_of_a_majority() -> None:
     raft = make_leader()
-    step(raft, StepBackAllowed(is_allowed=True))
     year_us = 365 * 86400 * 1_000_000
     assert calendar_us(raft, 3 * year_us, 3 * year_us) == 3 * year_us
     elapsed_us = raft.clock.latest.elapsed_us
@@ -263,7 +253,6 @@ def test_rule_15_calendar_steps_back_to_the_clocks_of_a_majority() -> None:
 def test_rule_15_new_leader_continues_with_the_calendar_of_the_last_entry() -> None:
     """Not with the latest calendar that it has ever seen, which would put the others ahead again."""
     raft = make_raft()
-    step(raft, StepBackAllowed(is_allowed=True))
     for index, time in enumerate((EntryTime(5, 90), EntryTime(6, 40)), raft.log.last_entry.index + 1):
         raft.append(EntryBatch(term=raft.term, first_index=index, kind=EntryKind.NOOP, commands=(b"",), time=time))
         raft.clock.advance_to(EntryTime(5, 90))  # the app is there by now

@@ -29,6 +29,7 @@ from geraft.errors import ConfigError, GeraftError, WrongCluster
 from geraft.node.opened_node import OpenedNode
 from geraft.opening import storage_in
 from geraft.pb import geraft_pb2 as pb
+from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.security.secret import SecretTls, new_secret
 from geraft.sites import Site
 from geraft.testing.cluster import free_addresses, wait_until
@@ -104,16 +105,16 @@ def stop_and_let_notice(node: OpenedNode, *clients: Client) -> None:
     wait_until("the end of the connections", lambda: all(stream.broken for stream in streams))
 
 
-@pytest.mark.parametrize(("level_max", "has_frames"), [(0, True), (2, True), (0, False)])
+@pytest.mark.parametrize("has_frames", [True, False])
 def test_rule_22_client_calls_no_other_cluster_with_the_same_list(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, level_max: int, has_frames: bool
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, has_frames: bool
 ) -> None:
     """Without polls, only the connection that would carry a call can show that the server has changed."""
     use_frames(monkeypatch, has_frames)
     monkeypatch.setattr(poller, "POLL_SECONDS", 60.0)
     monkeypatch.setattr(checked_requests, "CHECKED_SECONDS", 60.0)
-    config, address = geraft.Config(feature_level_max=level_max), machine.address
-    first = machine.run("first", config=config)
+    address = machine.address
+    first = machine.run("first")
     calls: list[Callable[[Client], object]] = [
         lambda client: client.apply(WRITE, SHORT),
         lambda client: client.read(READ, "stale", SHORT, address=address),
@@ -126,13 +127,13 @@ def test_rule_22_client_calls_no_other_cluster_with_the_same_list(
     for client in clients:
         client.apply(WRITE)
     stop_and_let_notice(first, *clients)
-    second = machine.run("second", config=config)
+    second = machine.run("second")
     for call, client in zip(calls, clients, strict=True):
         refused(lambda: call(client))  # noqa: B023  # called at once
     assert value_in(second) is None
     assert clients[0].status(address).identity == second.status().identity
     second.stop()
-    machine.run("first", config=config)
+    machine.run("first")
     assert kv.decode_value(clients[0].read(READ)) == b"of the caller"
 
 
@@ -254,10 +255,18 @@ def test_rule_21_secret_for_a_directory_names_its_cluster(
         Client(machine.address, tls=made)
 
 
+def write_log_without_identity(machine: Machine, name: str) -> None:
+    """Leave a data directory as below feature level 3, whose log has no entry with an identity."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(FeatureLevels, "start_leadership", lambda _: None)
+        with machine.open(name) as node:
+            node.apply(WRITE)
+            assert node.status().identity == ""
+
+
 def test_secret_is_for_an_unnamed_cluster_without_an_identity_and_plain_for_an_empty_node(machine: Machine) -> None:
-    with machine.run("held", config=geraft.Config(feature_level_max=2)):
-        assert identity_in_new_secret(machine.path / "held") == "existing"
-    assert identity_in_new_secret(machine.path / "held") == "existing"
+    write_log_without_identity(machine, "old")
+    assert identity_in_new_secret(machine.path / "old") == "existing"
     with machine.open("empty", members={"n1": machine.address, "n2": machine.other_address}):
         assert identity_in_new_secret(machine.path / "empty") == ""
     assert identity_in_new_secret(machine.path / "empty") == ""
@@ -381,9 +390,8 @@ def test_rule_21_removed_machine_does_not_start_from_the_same_restore_again(mach
     assert value_in(n1) == b"of the caller"
 
 
-def test_cluster_gets_its_identity_with_feature_level_3_and_keeps_it_in_snapshots(machine: Machine) -> None:
-    with machine.run("n1", config=geraft.Config(feature_level_max=2)) as held:
-        assert held.status().identity == ""
+def test_old_log_gets_an_identity_and_keeps_it_in_snapshots(machine: Machine) -> None:
+    write_log_without_identity(machine, "n1")
     with machine.run("n1") as raised:
         identity = wait_until("an identity", lambda: raised.status().identity)
         raised.take_snapshot()

@@ -135,7 +135,7 @@ def test_structures(tmp_path: Path) -> None:
         "numbers": call("set_add", "numbers", numbers),
         "numbers that Python finds slowly beside them": pack_batch([call("set_remove", "numbers", slow)] * 100),
     }
-    with running(tmp_path, "--app", "level_two:TwoStructures") as cluster:
+    with running(tmp_path, "--app", "geraft.structures:Structures") as cluster:
 
         def write(client: Client, number: int) -> None:
             assert read_answer(client.apply(call("counter_add", "counter", 1))) >= 1
@@ -167,8 +167,7 @@ def succeeded(answer: Answer) -> bool:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("level", [2, 3])
-def test_sql(tmp_path: Path, level: int) -> None:
+def test_sql(tmp_path: Path) -> None:
     long = "a" * 4_000_000
     statements = {
         "a value of 900 MB": [Statement("INSERT INTO t SELECT length(hex(zeroblob(450000000)))")],
@@ -177,9 +176,6 @@ def test_sql(tmp_path: Path, level: int) -> None:
                 "INSERT INTO t WITH RECURSIVE r(i, a) AS"
                 " (VALUES (1, 'x') UNION ALL SELECT i + 1, a || a FROM r LIMIT 30) SELECT length(a) FROM r"
             )
-        ],
-        "a search that takes minutes": [
-            Statement("INSERT INTO t SELECT instr(?, ?)", [long, long[: len(long) // 2] + "b"])
         ],
         "a pattern that takes minutes": [Statement("INSERT INTO t SELECT ? LIKE ?", [long, f"%{long[:40000]}b%"])],
         "results of gigabytes": [Statement(f"{NUMBERS.format('LIMIT 5000')} SELECT hex(zeroblob(500000)) FROM r")],
@@ -199,9 +195,7 @@ def test_sql(tmp_path: Path, level: int) -> None:
         "a sort of gigabytes": [Statement(SORT)],
         "the tokenizer of the process": [Statement("INSERT INTO t SELECT length(fts3_tokenizer('simple'))")],
     }
-    if level > 2:  # SQLite's own instr() is not interrupted: the leader stays in it until it is restarted
-        del statements["a search that takes minutes"]
-    with running(tmp_path, "--app", "level_two:TwoSql", "--set", f"feature_level_max={level}") as cluster:
+    with running(tmp_path, "--app", "geraft.sql:Database") as cluster:
         with patient_client(cluster) as client:
             Database.over(client).execute("CREATE TABLE t (a)")
 
@@ -209,10 +203,9 @@ def test_sql(tmp_path: Path, level: int) -> None:
             read_results(client.apply(pack_statements([Statement("INSERT INTO t VALUES (?)", [number])])))
 
         answers = assert_others_go_on(cluster, write, {name: pack_statements(one) for name, one in statements.items()})
-    # The leader's speed and memory decide whether these succeed. Level 2 has a fixed limit for the size of values.
-    either = {"a long text with a rare word", *(["a value of 900 MB", "a text that doubles"] if level > 2 else [])}
-    cheap = {"a search that takes minutes"} if level == 2 else set()  # the instr() of level 2 is fast
-    assert {name for name, answer in answers.items() if succeeded(answer)} - either == cheap
+    # The leader's speed and memory decide whether these succeed.
+    either = {"a long text with a rare word", "a value of 900 MB", "a text that doubles"}
+    assert {name for name, answer in answers.items() if succeeded(answer)} <= either
 
 
 @pytest.mark.extended
@@ -286,7 +279,7 @@ def limit_memory(pid: int, room_bytes: int) -> None:
 def test_huge_value_of_feature_level_1_is_skipped_by_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The value needs one allocation, which fails at once. A statement that grows step by step, such as SORT, would
     first fill all memory of three nodes."""
-    with running(tmp_path, "--app", "geraft.sql:Database", "--set", "feature_level_max=1") as cluster:
+    with running(tmp_path, "--app", "level_one:OneSql") as cluster:
         with cluster.client(PATIENT_SECONDS) as client:
             Database.over(client).execute("CREATE TABLE t (a)")
         for process in cluster.nodes.values():

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -21,9 +19,9 @@ from geraft.kv import decode_value, get, put
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.runtime.loop import tick_schedule
+from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.testing.cluster import LinkedCluster, free_addresses, wait_until
 from geraft.testing.idle import wait_until_idle
-from geraft.transport.protocol.frames import FrameConnection
 
 pytestmark = pytest.mark.slow
 
@@ -99,16 +97,6 @@ def test_leader_answers_the_lease_reads_of_a_holder_whose_app_hangs(
         released.set()
 
 
-def test_no_lease_read_is_counted_below_the_level_of_read_leases() -> None:
-    with running(1, config=replace(BRISK, feature_level_max=4)) as nodes:
-        node = nodes.leader()
-        node.read(get("key"), "lease")
-        wait_until("no other node can lead", node.lease_seconds)
-        node.read(get("key"), "lease")
-        status = node.status()
-        assert (status.lease_reads_local, status.lease_reads_asked) == (0, 0)
-
-
 def test_rule_24_followers_apply_a_write_without_a_heartbeat(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, follower = roles_without_heartbeats(nodes, monkeypatch)
     index = leader.commit(put("key", b"second"), 30)
@@ -126,13 +114,14 @@ def test_rule_24_follower_with_a_waiting_read_asks_for_the_commit_index(monkeypa
         monkeypatch.undo()
 
 
-def test_rule_24_follower_ignores_the_commit_index_of_another_store() -> None:
+def test_rule_24_follower_ignores_the_commit_index_of_another_store(monkeypatch: pytest.MonkeyPatch) -> None:
     """The founder returns with an empty store, and leads a second cluster with the same id, in the same term.
 
-    From feature level 4 on, the births would keep the two from connecting at all.
+    Once the births are recorded, they keep the two from connecting at all.
     """
+    monkeypatch.setattr(FeatureLevels, "awaits_birth", False)
     first, second, third = free_addresses(3)
-    with running(members={"n1": first}, config=replace(BRISK, feature_level_max=3)) as nodes:
+    with running(members={"n1": first}) as nodes:
         leader = nodes.leader()
         learner = nodes.make("n2", bootstrap=None, join=[first], listen=second, learner=True)
         learner.start()
@@ -154,20 +143,6 @@ def test_rule_24_follower_ignores_the_commit_index_of_another_store() -> None:
         with pytest.raises(ReadTimeout):
             learner.read(get("key"), min_index=index, timeout_seconds=0.3)
         assert learner.status().commit_index < index
-
-
-def test_follower_reads_beside_a_leader_that_takes_no_questions(monkeypatch: pytest.MonkeyPatch) -> None:
-    accept_hello = FrameConnection.accept_hello
-
-    def as_an_earlier_release(connection: FrameConnection, bytes_max: int, **offers: Any) -> None:
-        accept_hello(connection, bytes_max, **{**offers, "tells_read_index": False})
-
-    monkeypatch.setattr(FrameConnection, "accept_hello", as_an_earlier_release)
-    with running() as nodes:
-        leader, (follower, _) = nodes.roles()
-        leader.apply(put("key", b"first"), 30)
-        assert decode_value(follower.read(get("key"), timeout_seconds=30)) == b"first"
-        assert confirms(leader) and not confirms(follower)
 
 
 def test_rule_23_stopped_leader_confirms_nothing(nodes: Nodes) -> None:

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from geraft.common.level_rules import RULES
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.errors import (
     AnswerForgotten,
@@ -442,8 +443,8 @@ def test_session_table_stays_within_its_limits(story: list[tuple[Any, ...]]) -> 
 def test_table_foresees_which_writes_reach_the_app() -> None:
     for id, number, answered_below in product((1, 2), range(1, 9), range(1, 7)):
         table = SessionTable()
-        table.open(1, 1, pb.SessionLimits(writes_max=3), 1)
-        table.apply_write(2, (1, 3, 2, b""), lambda *_: b"", 1)
+        table.open(1, 1, pb.SessionLimits(writes_max=3), RULES[-1])
+        table.apply_write(2, (1, 3, 2, b""), lambda *_: b"", RULES[-1])
         is_foreseen, write = table.is_new_write(id, number, answered_below), Mock(return_value=b"")
-        table.apply_write(3, (id, number, answered_below, b""), write, 1)
+        table.apply_write(3, (id, number, answered_below, b""), write, RULES[-1])
         assert is_foreseen == write.called, (id, number, answered_below)

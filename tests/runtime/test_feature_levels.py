@@ -8,12 +8,14 @@ from collections.abc import Callable, Iterator
 import pytest
 from runtime_parts import QUICK, Journal, TamedStorage, applier_events, wait_until, wait_until_log_is_idle
 
-from geraft import MakeSnapshot, RaftNode
+from geraft import Config, MakeSnapshot, RaftNode
+from geraft.common import versions
+from geraft.common.level_rules import RULES, Rules
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
-from geraft.errors import ReadTimeout, Refused
+from geraft.errors import ConfigError, ReadTimeout, Refused
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated import cluster_state, sessions
+from geraft.replicated import cluster_state, encoding, sessions
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork
 from geraft.runtime.applying.callbacks import SnapshotMaker
@@ -126,7 +128,7 @@ def test_app_that_refuses_the_level_continues() -> None:
     assert Bench(app).apply(level(1), commands(2, b"a")) == [b"a"]
 
 
-def test_level_is_1_once_the_log_has_entries_that_level_0_misreads() -> None:
+def test_stored_log_has_level_1_from_the_first_entry_that_needs_it() -> None:
     limits = sessions.SessionLimits()
     for index, (command, expected) in enumerate(
         [
@@ -182,20 +184,32 @@ def _no_write(command: bytes, index: int) -> bytes:
 
 
 @pytest.mark.slow
-def test_read_waits_for_the_entry_with_which_the_leader_raises_the_level() -> None:
+def test_read_waits_for_the_entry_with_which_the_leader_raises_the_level(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the first call of a new cluster could be refused for a level that none of its writes will have."""
+    for module in (versions, encoding):
+        monkeypatch.setattr(module, "FEATURE_LEVEL", 8)
+    monkeypatch.setattr(cluster_state, "RULES", (*RULES[:8], Rules(8)))
     app, storage = Levelled(), TamedStorage()
-    config = dataclasses.replace(QUICK, feature_level_max=1)
+    config = dataclasses.replace(QUICK, feature_level_max=7)
     with RaftNode(app, storage, id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=config) as node:
         node.apply(b"a", 30)
         wait_until_log_is_idle(node)
         storage.write_gate.close()
         try:
-            node.tune(feature_level_max=2)
+            node.tune(feature_level_max=8)
             assert storage.write_gate.held.wait(30)
             with pytest.raises(ReadTimeout):
                 node.read(b"", "linearizable", 0.3)
         finally:
             storage.write_gate.open()
-        assert node.read(b"", "linearizable", 30) == b"2"
-        assert app.commands == [b"a", b"level 2"]
+        assert node.read(b"", "linearizable", 30) == b"3"
+        assert app.commands == [b"level 7", b"a", b"level 8"]
+
+
+@pytest.mark.parametrize("level", range(1, 7))
+def test_rule_18_setting_below_level_7_is_refused_with_the_step(level: int) -> None:
+    step = rf"feature_level_max is {level}.*remove feature_level_max.*stop the whole cluster"
+    with pytest.raises(ConfigError, match=step):
+        Config(feature_level_max=level)
+    with pytest.raises(ConfigError, match=step):
+        Config().tuned({"feature_level_max": level})

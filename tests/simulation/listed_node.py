@@ -371,7 +371,7 @@ class Node:
     def _apply(self, apply: effects.Apply) -> None:
         state = self.applier.cluster_state
         for batch in self.storage.read(apply.first_index, apply.last_index, 1 << 30):
-            state.time.advance_to(batch.time, state.feature_level)
+            state.time.advance_to(batch.time, state.rules)
             if batch.kind is EntryKind.LEVEL:
                 state.raise_level(batch.commands[0])
             elif batch.kind is EntryKind.SESSION:

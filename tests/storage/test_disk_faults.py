@@ -27,7 +27,7 @@ from geraft.errors import (
     StorageLocked,
 )
 from geraft.storage import FileStorage, Identity, RaftStorage, RocksdbStorage, SqliteStorage
-from geraft.storage.rocksdb import INITIAL_FORMAT
+from geraft.storage.rocksdb import FORMAT_VERSION
 from geraft.testing.storage_suite import membership, snapshot_of
 
 pytestmark = pytest.mark.slow
@@ -377,7 +377,7 @@ def make_foreign(path: Path) -> None:
 
 def make_newer(path: Path) -> None:
     mark = path / "geraft-format"
-    mark.write_text(mark.read_text().replace(str(INITIAL_FORMAT), "99"))
+    mark.write_text(mark.read_text().replace(str(FORMAT_VERSION), "99"))
 
 
 def make_without_mark(path: Path) -> None:

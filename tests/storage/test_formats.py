@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sqlite3
 import tarfile
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -15,13 +14,9 @@ from click.testing import CliRunner
 
 from geraft import FileRepository, FileStorage, RaftNode, RocksdbStorage, SqliteStorage, to_raft_app
 from geraft.cli import main
-from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
-from geraft.core.membership import Configuration, Member
-from geraft.core.snapshots import Snapshot
+from geraft.core.entries import Ballot
 from geraft.errors import StorageCorrupt, StorageFormatTooNew
 from geraft.kv import KeyValueApp, commands
-from geraft.replicated.cluster_state import ClusterState
-from geraft.replicated.encoding import encode_level
 from geraft.storage import rocksdb, segment, sqlite_schema
 from geraft.storage.formats import check_format
 
@@ -67,60 +62,17 @@ def format_of(storage: Any) -> int:
     return int(version)
 
 
-def level_batch(index: int) -> EntryBatch:
-    return EntryBatch(term=2, first_index=index, kind=EntryKind.LEVEL, commands=(encode_level(2),))
-
-
-def snapshot_at(index: int, level: int) -> Snapshot:
-    table = ClusterState()
-    table.feature_level = level
-    configuration = Configuration(voters=(Member("n1", "127.0.0.1:7001"),))
-    return Snapshot(
-        last_entry=EntryId(2, index),
-        configuration=configuration,
-        configuration_index=1,
-        size_bytes=0,
-        checksum=0,
-        sessions=table.encode(),
-    )
-
-
-RAISING: dict[str, Callable[[Any, int], object]] = {
-    "entry": lambda storage, last: storage.write(None, [level_batch(last + 1)]),
-    "snapshot": lambda storage, last: storage.record_snapshot(snapshot_at(last, 2)),
-    "snapshot in place of the log": lambda storage, last: storage.reset(snapshot_at(last + 10, 2)),
-}
-
-
-@pytest.mark.parametrize("raising", RAISING)
+@pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize("kind", ["sqlite", "rocksdb"])
-def test_store_keeps_the_format_of_release_0_1_0_until_the_feature_level_rises(
-    kind: str, raising: str, tmp_path: Path
-) -> None:
+def test_opened_store_has_a_format_that_release_0_1_0_refuses(kind: str, is_new: bool, tmp_path: Path) -> None:
+    """That release would misapply the entries of higher feature levels."""
     storage = unpacked(f"{kind}-3", tmp_path)
-    last = storage.open().last_entry.index
-    storage.write(None, [EntryBatch(term=2, first_index=last + 1, kind=EntryKind.COMMAND, commands=(b"x",))])
-    storage.record_snapshot(snapshot_at(last + 1, 1))
-    storage.close()
     assert format_of(storage) == 3
-    storage.open()
-    RAISING[raising](storage, last + 1)
-    storage.close()
-    assert format_of(storage) == 4
-    end = storage.open().last_entry.index
-    storage.write(Ballot(3, "n1"), [EntryBatch(term=3, first_index=end + 1, kind=EntryKind.NOOP, commands=(b"",))])
-    storage.close()
-    assert format_of(storage) == 4
-
-
-@pytest.mark.parametrize("kind", ["sqlite", "rocksdb"])
-def test_new_store_has_the_format_of_release_0_1_0(kind: str, tmp_path: Path) -> None:
-    if kind == "rocksdb":
-        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
-    storage = KINDS[kind](str(tmp_path / "log"))
+    if is_new:
+        storage = KINDS[kind](str(tmp_path / "new"))
     storage.open()
     storage.close()
-    assert format_of(storage) == 3
+    assert format_of(storage) == 4
 
 
 @pytest.mark.parametrize("name", STORES)

@@ -1,4 +1,4 @@
-"""A node learns the feature level of each member, whatever its release."""
+"""A node learns the feature level of each member, and refuses members before 0.8.0."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.entries import EntryId
 from geraft.core.messages import RequestVote
 from geraft.pb import geraft_pb2 as pb
-from geraft.transport.members.member_support import MemberSupport, SupportTracker, support_from_status
+from geraft.transport.members.member_support import MemberSupport, SupportTracker
+from geraft.transport.members.peer_inbound import check_admitted
 from geraft.transport.protocol import wire
+from geraft.transport.protocol.failures import RpcRefused
 
 
 def header(level: int, allowed: int = 0, sender: str = "n2") -> pb.Header:
@@ -33,40 +35,13 @@ def test_only_changes_are_reported() -> None:
     assert reported[-1] == MemberSupport("n2", 2, 2), "another process may answer for the member"
 
 
-def test_frames_without_a_level_imply_release_0_1_0() -> None:
-    reported: list[MemberSupport] = []
-    watch = SupportTracker(reported.append)
-    watch.observe(header(0))
-    watch.forget("n2")
-    watch.framed = True
-    watch.observe(header(0))
-    assert reported == [MemberSupport("n2", None), MemberSupport("n2", 1, 1, "0.1.0")]
-
-
-@pytest.mark.parametrize(
-    ("status", "expected"),
-    [
-        (pb.StatusRep(), MemberSupport("n2", 0, 0)),
-        (pb.StatusRep(release="0.1.0", wire_version=1, log_version=1), MemberSupport("n2", 1, 1, "0.1.0")),
-        (
-            pb.StatusRep(release="0.9.0", log_version=9, feature_level_supported=9, feature_level_allowed=2),
-            MemberSupport("n2", 9, 2, "0.9.0"),
-        ),
-    ],
-)
-def test_a_status_shows_the_level_of_each_release(status: pb.StatusRep, expected: MemberSupport) -> None:
-    assert support_from_status("n2", status) == expected
-
-
-def test_heartbeat_replies_name_the_level_and_other_releases_are_asked() -> None:
+def test_heartbeat_replies_name_the_level() -> None:
     with Peer("n1") as one, Peer("n2", config=CONFIG) as other:
         one.transport.set_peers({"n2": other.address})
         one.transport.send("n2", one.heartbeat(1))
         expected = MemberSupport("n2", FEATURE_LEVEL, FEATURE_LEVEL)
         wait_until(lambda: expected in one.supports)
         wait_until(lambda: MemberSupport("n1", FEATURE_LEVEL) in other.supports)
-        one.transport.request_feature_level("n2")
-        wait_until(lambda: MemberSupport("n2", 0) in one.supports)  # the status of this peer has no versions
 
 
 def test_levels_of_unknown_senders_are_not_stored() -> None:
@@ -95,3 +70,17 @@ def test_a_level_is_reported_again_after_the_connection_event() -> None:
         link.connected()
         assert link.accepts(reply)
         assert len(one.supports) > known[0], "it is reported again, after the connection"
+
+
+@pytest.mark.parametrize("level", [0, 6])
+def test_rule_18_requests_and_replies_of_a_member_before_0_8_0_are_refused(level: int) -> None:
+    step = r"n2 runs a release before 0\.8\.0.*stop the whole cluster, install geraft .* and start it again"
+    with Peer("n1") as one, Peer("n2") as other:
+        one.transport.set_peers({"n2": other.address})
+        sent = wire.header_for("n1", other)
+        check_admitted(sent, one)
+        assert one.transport._links["n2"].accepts(sent)
+        sent.feature_level = level
+        with pytest.raises(RpcRefused, match=step):
+            check_admitted(sent, one)
+        assert not one.transport._links["n2"].accepts(sent)

@@ -126,7 +126,7 @@ class BatchApplier:
         kind = batch.kind
         if self._app_disk is not None:
             self._app_disk.begin_batch(batch)
-        has_time_passed = cluster_state.time.advance_to(batch.time, cluster_state.feature_level)
+        has_time_passed = cluster_state.time.advance_to(batch.time, cluster_state.rules)
         if has_time_passed and self.deadlines.wants_time:
             self.deadlines.pass_time(cluster_state.time, batch.first_index)
         self.deadlines.time_came_last = kind not in COMMAND_KINDS

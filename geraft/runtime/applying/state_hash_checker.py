@@ -9,8 +9,8 @@ from time import thread_time
 from typing import NamedTuple
 
 from geraft.app import RaftApp, overrides_state_hash
+from geraft.common.level_rules import Rules
 from geraft.common.logs import Logger
-from geraft.common.versions import HASHED_FIELDS_LEVEL
 from geraft.core.entries import HASH_VERSION_BYTES, EntryId, StateCheck, StateHash, append_state_hash
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
@@ -136,7 +136,7 @@ class StateHashChecker:
             self.full_index = entry.index
             if self._app_disk is not None:
                 self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
-        made = self._compute_hash(entry.index, check.full, cluster_state.feature_level)
+        made = self._compute_hash(entry.index, check.full, cluster_state.rules)
         if made is not None:
             self._take_and_report(cluster_state, made)
 
@@ -210,11 +210,11 @@ class StateHashChecker:
         self._links.events.state_hashed(made)
         return is_wrong
 
-    def _compute_hash(self, index: int, full: bool, level: int) -> StateHash | None:
+    def _compute_hash(self, index: int, full: bool, rules: Rules) -> StateHash | None:
         """Return the hash of the app's state after the entry at index; None if it is computed in the background or
         unavailable.
 
-        level: the feature level of that entry.
+        rules: those of the feature level of that entry.
         """
         try:
             if not self._has_own_hash:
@@ -222,10 +222,10 @@ class StateHashChecker:
             hash = self._app.state_hash(index, full)
             if callable(hash):
                 self._links.snapshots.run_in_background(
-                    partial(self._compute_in_background, hash, index, full, level, self._replacements)
+                    partial(self._compute_in_background, hash, index, full, rules, self._replacements)
                 )
                 return None
-            return None if hash is None else self._to_state_hash(hash, index, full, level)
+            return None if hash is None else self._to_state_hash(hash, index, full, rules)
         except Exception as error:
             self._failed(error)
             return None
@@ -244,22 +244,22 @@ class StateHashChecker:
         return None if hash is None else StateHash(index, hash, True)
 
     def _compute_in_background(
-        self, make: Callable[[], bytes], index: int, full: bool, level: int, replacements: int
+        self, make: Callable[[], bytes], index: int, full: bool, rules: Rules, replacements: int
     ) -> None:
         try:
-            made = self._to_state_hash(make(), index, full, level)
+            made = self._to_state_hash(make(), index, full, rules)
         except Exception as error:
             self._failed(error)
         else:
             self._on_ready(StateHashReady(made, replacements))
 
-    def _to_state_hash(self, hash: bytes, index: int, full: bool, level: int) -> StateHash:
+    def _to_state_hash(self, hash: bytes, index: int, full: bool, rules: Rules) -> StateHash:
         if not isinstance(hash, bytes):
             raise TypeError(f"state_hash must return bytes, not {type(hash).__name__}")
         if not 0 < len(hash) <= HASH_BYTES:
             hash = blake2b(hash, digest_size=HASH_BYTES).digest()
         version = self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")
-        return StateHash(index, version + hash, full, self._schema_checksums() if level >= HASHED_FIELDS_LEVEL else b"")
+        return StateHash(index, version + hash, full, self._schema_checksums() if rules.hashed_schemas else b"")
 
     def _failed(self, error: Exception) -> None:
         """Log the failure to compute a hash, only once. The only consequence is that the node's state is not

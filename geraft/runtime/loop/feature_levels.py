@@ -1,38 +1,35 @@
 """The feature levels that the members support, and the entries that a leader may send to each member.
 
-The leader appends the entry that raises the cluster's level, withholds entries from members that could not apply them,
-and writes nothing that a member of level 0 would misread. docs/operations/upgrades.md explains feature levels.
+The leader appends the entry that raises the cluster's level, and withholds entries from members that could not apply
+them. Nothing is written below OLDEST_WRITTEN_LEVEL: a leader raises an older cluster to that level before its first
+write, the transport refuses members that lack it, and a node stops if other members hold their cluster below it.
+docs/operations/upgrades.md explains feature levels.
 """
 
 from __future__ import annotations
 
+import math
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
 
+from geraft.calls.requests import CallKind, RemoteCall
 from geraft.common.logs import Logger
-from geraft.common.versions import BIRTH_LEVEL, FEATURE_LEVELS
+from geraft.common.no_ops import do_nothing
+from geraft.common.time_limits import time_limits
+from geraft.common.versions import FEATURE_LEVELS, OLDEST_WRITTEN_LEVEL, explain_held_level
 from geraft.core.effects import Role
-from geraft.core.events import RecordBirth, StepBackAllowed
+from geraft.core.events import RecordBirth
 from geraft.core.membership import Birth
 from geraft.core.messages import AppendEntries, OfferSnapshot, PeerMessage
 from geraft.core.raft import Raft
 from geraft.errors import MemberTooOld
-from geraft.replicated.cluster_state import need_higher_level
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.transport.members.member_support import MemberSupport
 
 log = Logger(__name__)
 
-ASK_SECONDS = 1.0
-"""Interval at which a member of an earlier release is asked for its status, to learn its feature level."""
-SILENT_SECONDS = 3.0
-"""How long an entry that needs feature level 1 waits for members whose level is unknown.
-
-After that time these members are assumed to be down. If one of them returns with a lower level than the log needs, it
-gets no entries.
-"""
 FOUNDING_ENTRIES_MAX = 100
 """Maximum number of log entries with which a cluster still counts as newly founded."""
 
@@ -71,13 +68,13 @@ class FeatureLevels:
         self._propose = propose
         self._label = label
         self._members: dict[str, MemberSupport] = {}
-        self._asked_at: dict[str, float] = {}  # time of the last request
-        self._asked_since: dict[str, float] = {}  # time of the first request without an answer
+        self._index_call: RemoteCall | None = None  # asks the leader up to which entry the cluster has committed
+        self._ask_at_seconds = math.inf
         self._appended = 0, 0, 0  # term, index and level of the last level entry that this node appended
         self.excluded: Mapping[str, str] = MappingProxyType({})
         """Members that get no entries, each with the reason and the remedy. Any thread."""
         self.became_leader = False
-        """Whether this node has won an election and start_leadership() has not been called yet."""
+        """Whether this node has won an election and start_leadership() has not succeeded yet."""
         self.draw_identity: Callable[[], str] = _random_identity
         """Returns a random identity for the cluster. A simulation draws it from its seed."""
 
@@ -102,36 +99,20 @@ class FeatureLevels:
 
     @property
     def awaits_birth(self) -> bool:
-        """Whether this node leads a cluster whose level needs a birth, and the configuration has none. Any thread."""
-        raft = self._raft
-        return raft.log.configuration.birth is None and raft.leadership is not None and self.level >= BIRTH_LEVEL
+        """Whether this node leads, and the configuration has no birth. Any thread."""
+        return self._raft.log.configuration.birth is None and self._raft.leadership is not None
 
     def record_support(self, support: MemberSupport) -> None:
         """Record the feature level that a member supports."""
-        id, known = support.sender, self._members.get(support.sender)
-        if known is not None:
-            if support.level == known.level and not support.allowed:
-                return  # a request lacks the level that its sender allows
-            if support.level is None and not known.reports_level:
-                return  # that release sends no higher level
-        self._members[id] = support
-        if support.level is not None:
-            self._asked_since.pop(id, None)
-        elif self._raft.role is Role.LEADER:
-            self._ask(id)
+        known = self._members.get(support.sender)
+        if known is not None and support.level == known.level and not support.allowed:
+            return  # a request lacks the level that its sender allows
+        self._members[support.sender] = support
         self._exclude()
 
     def connected(self, member: str) -> None:
         """Discard the recorded feature level of the member, as it may run another release after a reconnect."""
-        for known in (self._members, self._asked_at, self._asked_since):
-            known.pop(member, None)
-
-    def _ask(self, member: str) -> None:
-        now = self._driver.clock()
-        self._asked_since.setdefault(member, now)
-        if now - self._asked_at.get(member, -ASK_SECONDS) >= ASK_SECONDS:
-            self._asked_at[member] = now
-            self._transport.request_feature_level(member)
+        self._members.pop(member, None)
 
     @property
     def _others(self) -> set[str]:
@@ -140,21 +121,31 @@ class FeatureLevels:
     # The level of the cluster -----------------------------------------------------------------------------------------
 
     def start_leadership(self) -> None:
-        """Set the feature level if the cluster is being founded. Call this before a new leader's first write.
+        """Raise the cluster to OLDEST_WRITTEN_LEVEL, or higher if it is being founded. Call this before a new leader's
+        first write. Raises MemberTooOld if the settings of a member forbid that level.
 
-        The level is the highest one that all voters who elected this leader support. So a founder that is down does not
-        keep the level low.
+        A new cluster gets the highest level that all voters who elected this leader support. So a founder that is down
+        does not keep the level low. If the leader has not yet applied the entry that raised the level earlier, the
+        new entry has no effect.
         """
-        self.became_leader = False
         leader = self._raft.leadership
-        if leader is not None and self._holds_no_writes(leader.noop_index):
-            heard = [self._members[id] for id in self._others & self._members.keys()]
-            # A rival candidate has sent only requests, which have the level that it supports, but not its setting.
-            levels = [support.allowed or support.level or 0 for support in heard]
+        if leader is not None and self.level < OLDEST_WRITTEN_LEVEL:
+            heard = [self._members[id] for id in sorted(self._others & self._members.keys())]
+            for support in heard:
+                if 0 < support.allowed < OLDEST_WRITTEN_LEVEL:
+                    raise MemberTooOld(explain_held_level(f"{support.sender} has feature_level_max={support.allowed}"))
+            is_founding, level = self._holds_no_writes(leader.noop_index), OLDEST_WRITTEN_LEVEL
+            if is_founding:
+                # A rival candidate has sent only requests, which have the level that it supports, but not its setting.
+                levels = [support.allowed or support.level for support in heard]
+                level = max(level, min([self._agreed(leader.elected_by - {self._raft.id}), *levels]))
             birth = replace(self._applied_birth(), identity=self.draw_identity())
-            self._raise_to(min([self._agreed(leader.elected_by - {self._raft.id}), *levels]), birth.identity)
-            if self.awaits_birth:  # this is the first identity in the log, so the birth is known before it is applied
+            self._raise_to(level, birth.identity)
+            if not self.raised_index:
+                return  # Raft refuses proposals at present, and so also the writes that would follow
+            if is_founding and self.awaits_birth:  # the first identity in the log is known before it is applied
                 self._driver.step(RecordBirth(birth=birth, index=self.raised_index))
+        self.became_leader = False
 
     def _holds_no_writes(self, noop_index: int) -> bool:
         """Whether the log before this leader's first entry has only configurations and the no-ops of earlier
@@ -168,25 +159,40 @@ class FeatureLevels:
         )
 
     def tick(self) -> None:
-        """Request the level of each member whose level is unknown, raise the cluster's level once all members allow it,
-        and record the cluster's birth."""
-        may_step_back = self._cluster_level() > 1
-        if may_step_back != self._raft.clock.may_step_back:
-            self._driver.step(StepBackAllowed(is_allowed=may_step_back))
-        if self._raft.role is not Role.LEADER:
+        """As the leader, record the cluster's birth, and raise the level once all members allow it. As a follower,
+        raise MemberTooOld if the leader stays below OLDEST_WRITTEN_LEVEL."""
+        raft = self._raft
+        is_low = self._cluster_level() < OLDEST_WRITTEN_LEVEL
+        if is_low and raft.leader_id not in ("", raft.id):
+            self._check_level_of_leader()
             return
-        if any(not support.reports_level for support in self._members.values()):
-            for id in self._others & self._members.keys():
-                if self._members[id].level is None:
-                    self._ask(id)
-            self._exclude()
-        leader = self._raft.leadership
-        if leader is None or self._raft.last_applied < leader.noop_index:
+        self._index_call, self._ask_at_seconds = None, math.inf
+        if is_low or raft.leadership is None or raft.last_applied < raft.leadership.noop_index:
             return
-        if self.awaits_birth and self._cluster_level() >= BIRTH_LEVEL:
+        if self.awaits_birth:
             self._driver.step(RecordBirth(birth=self._applied_birth()))
-        if self.level < self.allowed and self._others <= self._raft.peers.connected:
+        if self.level < self.allowed and self._others <= raft.peers.connected:
             self._raise_to(self._agreed(self._others), self.draw_identity())
+
+    def _check_level_of_leader(self) -> None:
+        """Raise MemberTooOld if this follower's level is still too low after the index of a linearizable read.
+
+        That index covers the entry with which a leader has raised the level, so a follower that only lags is never
+        stopped. The read is delayed, because a leader of 0.8.0 raises the level only after all members have answered.
+        """
+        raft, call, now = self._raft, self._index_call, self._driver.clock()
+        if call is not None and call.value is not None:
+            if raft.last_applied >= call.value:
+                cause = f"the leader {raft.leader_id} keeps the cluster at feature level {self._cluster_level()}"
+                raise MemberTooOld(explain_held_level(cause))
+        elif self._ask_at_seconds == math.inf:
+            self._ask_at_seconds = now + time_limits.member_level_seconds
+        elif now >= self._ask_at_seconds:
+            self._ask_at_seconds = deadline = now + time_limits.member_level_seconds
+            self._index_call = RemoteCall(
+                CallKind.INDEX, b"", deadline=deadline, number=0, sink=do_nothing, wait_for_leader=False
+            )
+            self._transport.forward(raft.leader_id, [self._index_call])
 
     def _agreed(self, ids: set[str]) -> int:
         """Return the highest level that all these members allow; 0 if the level of any of them is unknown."""
@@ -199,11 +205,11 @@ class FeatureLevels:
         identity: the identity that the cluster gets if it has none yet.
         """
         level = min(agreed, self.allowed)
-        if level <= max(self.level, 1):
+        if level <= self.level:
             return
         if index := self._propose(level, identity):
             self._appended = self._raft.term, index, level
-            log.info("%s: the members support feature level %d: entry %d raises it", self._label, level, index)
+            log.info("%s: entry %d raises the cluster to feature level %d", self._label, index, level)
 
     # Members that support less ----------------------------------------------------------------------------------------
 
@@ -218,13 +224,13 @@ class FeatureLevels:
         excluded = unsure | {
             id: _why_excluded(support, level)
             for id, support in self._members.items()
-            if id in members and (support.level or 0) < level
+            if id in members and support.level < level
         }
         if excluded == self.excluded:
             return
         if self._raft.role is Role.LEADER:
             for id, message in excluded.items():
-                if id not in unsure and self._members[id].level is not None and self.excluded.get(id) != message:
+                if id not in unsure and self.excluded.get(id) != message:
                     log.error("%s: %s", self._label, message)
         self.excluded = MappingProxyType(excluded)
 
@@ -234,72 +240,15 @@ class FeatureLevels:
 
         Entries are sent only after the member has answered, so its level is known by then. A snapshot may be offered
         before that.
-
-        The entries themselves are checked as well as the cluster's level. An earlier leader may have appended entries
-        of a higher level that this node has not applied yet.
         """
         if not isinstance(message, AppendEntries | OfferSnapshot):
             return False
-        support = self._members.get(to)
-        if to in self.excluded:
-            return True
-        if isinstance(message, OfferSnapshot):
-            return support is None and self._cluster_level() > 1
-        return (
-            support is not None and not support.reports_level and need_higher_level(message.batches, support.level or 0)
-        )
-
-    # What members of level 0 misread ----------------------------------------------------------------------------------
-
-    @property
-    def can_name_sessions(self) -> bool:
-        """Whether new sessions get random names, which needs feature level 1.
-
-        A member of level 0 would misread the command that opens such a session as the end of a session.
-
-        The decision does not wait for members that are down. Members that support only level 1 always apply entries by
-        the rules of that level. The other members switch to level 1 at the first named session.
-        """
-        if self.level >= 1:
-            return True
-        levels = {support.level if (support := self._members.get(id)) is not None else None for id in self._others}
-        return 0 not in levels and (1 in levels or None not in levels)
-
-    def leader_checks_levels(self, leader_id: str) -> bool:
-        """Whether the leader itself rejects entries that a member would misread. Releases before 0.2.0 do not."""
-        leader = self._members.get(leader_id)
-        return leader is None or leader.reports_level
-
-    def check_level_1(self) -> bool:
-        """Whether a leader may append an entry that needs level 1; False while the level of a member is unknown.
-
-        Raises MemberTooOld if a member would misread the entry.
-        """
-        waits = False
-        now = self._driver.clock()
-        for id in self._others:
-            support = self._members.get(id)
-            if support is not None and support.level == 0:
-                raise MemberTooOld(
-                    f"{id} runs {_release_of(support)}: it would misread this entry and drop all sessions of clients."
-                    " Upgrade it, or remove it from the cluster; then try again"
-                )
-            if self.level == 0 and (support is None or support.level is None):
-                self._ask(id)
-                waits |= now - self._asked_since[id] < SILENT_SECONDS
-        return not waits
-
-
-def _release_of(support: MemberSupport) -> str:
-    if support.level is None:
-        return "an earlier release"
-    if not support.level:
-        return support.release or "a release before 0.1.0"
-    return support.release or FEATURE_LEVELS[support.level].release  # messages name only the level
+        return to in self.excluded or (isinstance(message, OfferSnapshot) and to not in self._members)
 
 
 def _why_excluded(support: MemberSupport, level: int) -> str:
     return (
-        f"{support.sender} runs {_release_of(support)}, and the cluster has feature level {level}: it gets no entries"
-        f" until it runs geraft {FEATURE_LEVELS[level].release} or later. Upgrade it, or remove it from the cluster"
+        f"{support.sender} runs {FEATURE_LEVELS[support.level].release}, and the cluster has feature level {level}: it"
+        f" gets no entries until it runs geraft {FEATURE_LEVELS[level].release} or later. Upgrade it, or remove it from"
+        " the cluster"
     )

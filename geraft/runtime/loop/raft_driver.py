@@ -128,10 +128,6 @@ class PeerTransport(Protocol):
         thread."""
         answered(None)
 
-    def request_feature_level(self, member: str) -> None:
-        """Ask a member of a release before 0.2.0 for its feature level. A MemberSupport arrives as the answer."""
-        return None
-
     def request_progress(self, leader_id: str, on_answer: Callable[[int, int], None]) -> None:
         """Ask the leader for the indexes of its last applied entry and of its last entry. Any thread."""
         return None

@@ -13,9 +13,8 @@ A read that takes one round trip has these steps:
 3. The follower's hub wakes the caller, which runs process_read. If the app has not reached the read index, the node
    loop adopts the commit index, and the read waits for the app.
 
-The round of heartbeats is needed with more than three voters, on a learner, over gRPC, and with a leader of an earlier
-release. The leader answers the read itself if the follower lacks entries, if its app lags, or if the leader has not
-compared their logs yet.
+The round of heartbeats is needed with more than three voters, on a learner, and over gRPC. The leader answers the read
+itself if the follower lacks entries, if its app lags, or if the leader has not compared their logs yet.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.core.events import CommitReported
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.reads import confirming_term
-from geraft.errors import NothingHappened, ReadTimeout, Rejected
+from geraft.errors import NothingHappened, ReadTimeout
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.runtime.reads.leader_questions import LeaderQuestions
@@ -80,7 +79,6 @@ class FollowerReads:
         self._inbox = inbox
         self._transport = transport
         self._forward = forward
-        self._refused_in = 0  # the term whose leader does not support READ_INDEX
         self._questions = LeaderQuestions(transport, "", 0, lambda: 0)
 
     def confirming_questions(self) -> LeaderQuestions | None:
@@ -107,7 +105,7 @@ class FollowerReads:
         """Start the reads that this follower can answer; return the others."""
         raft = self._raft
         leader_id = raft.leader_id
-        if not self._is_enabled or leader_id in ("", raft.id) or self._refused_in == raft.term:
+        if not self._is_enabled or leader_id in ("", raft.id):
             return calls
         others: list[Call] = []
         own: dict[bool, list[Call]] = {}
@@ -185,9 +183,6 @@ class FollowerReads:
             for call in reads:
                 self._callers.reads.wait_for(reply.index, call)
         elif error is None:
-            self._forward(reads)
-        elif isinstance(error, Rejected):  # the leader runs a release without READ_INDEX
-            self._refused_in = raft.term
             self._forward(reads)
         elif isinstance(error, NothingHappened):
             fail(reads, error)

@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from itertools import accumulate
 
-from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads import waiters
 from geraft.threads.native import monotonic
@@ -189,6 +188,3 @@ class TraceSpans:
         ended = time.time()
         began = ended - (monotonic() - began)
         self._record(step=self._name, index=index, context=context, began=began, ended=ended)
-
-
-keep_earlier_class_paths(__name__)

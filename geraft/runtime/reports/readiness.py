@@ -19,6 +19,7 @@ import math
 from collections.abc import Callable
 
 from geraft.common.time_limits import time_limits
+from geraft.common.versions import OLDEST_WRITTEN_LEVEL
 from geraft.core.quorum import is_quorum
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.watchdog import Watchdog
@@ -113,6 +114,8 @@ class Readiness:
         if not self._has_caught_up:
             if applied_index < raft.store_membership.catch_up_index:
                 return "this node has not applied the log yet"
+            if self._applier.cluster_state.feature_level < OLDEST_WRITTEN_LEVEL:
+                return f"the cluster has not reached feature level {OLDEST_WRITTEN_LEVEL}"
             self._has_caught_up = True
         return self._lasting_reason
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from geraft.common.logs import Logger
 from geraft.common.no_ops import return_empty_text, return_empty_tuple
-from geraft.common.versions import FEATURE_LEVEL, LOG_VERSION, WIRE_VERSION, __version__
+from geraft.common.versions import FEATURE_LEVEL, __version__
 from geraft.core.effects import Role
 from geraft.core.entries import INDEX_MAX
 from geraft.core.membership import Birth, Configuration, advice_after_data_loss, initial_configuration, is_founded_by
@@ -263,8 +263,8 @@ class StatusReporter:
             declared_name=parts.app_check.declared_name,
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,
-            wire_version=WIRE_VERSION,
-            log_version=LOG_VERSION,
+            wire_version=FEATURE_LEVEL,
+            log_version=FEATURE_LEVEL,
             state_error=parts.applier.state_error,
             state_difference=difference,
             is_quiescent=is_quiescent,
@@ -430,7 +430,7 @@ def explain(
         refusal = next((peer.refusal for peer in peers if peer.id == raft.leader_id), "")
         learning = " as a learner" if membership_of(raft) == "learner" else ""
         message = f"follows {raft.leader_id}{learning}"
-        if refusal:  # the monitor of 0.2.0 shows this explanation only if it contains "in vain"
+        if refusal:
             message += f", but connects to it in vain: {refusal}"
         if fetch is not None:
             message += f"; fetches a snapshot: {fetch.offset} of {fetch.size_bytes or 'unknown'} bytes have arrived"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from typing import Any, NamedTuple
 
-from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.core.membership import Member
 from geraft.pb import geraft_pb2 as pb
 
@@ -180,23 +179,22 @@ class NodeStatus:
     log_size_bytes: int = 0
     """Size of the node's log, estimated from the average size of entries."""
     release: str = ""
-    """Version of geraft that the node runs; empty if that version is older than 0.1.0."""
+    """Version of geraft that the node runs."""
     wire_version: int = 0
-    """Version of the node's protocol (docs/operations/upgrades.md); 0 before 0.1.0."""
+    """Version of the node's protocol. It equals feature_level_supported."""
     log_version: int = 0
-    """Version of the node's log entries (docs/operations/upgrades.md); 0 before 0.1.0."""
+    """Version of the node's log entries. It equals feature_level_supported."""
     state_error: str = ""
     """Why the app's state is in quarantine (it differs from the majority's); empty if it is not.
 
     While state_error is not empty, apply_error has the same text.
     """
     feature_level: int = 0
-    """The cluster's feature level (the version of the rules for applying entries) at the entry last_applied. It is 0 if
-    the node's release is older than 0.2.0."""
+    """The cluster's feature level (the version of the rules for applying entries) at the entry last_applied."""
     feature_level_supported: int = 0
-    """Highest feature level that the node's release supports; 0 if that release is older than 0.2.0."""
+    """Highest feature level that the node's release supports."""
     feature_level_allowed: int = 0
-    """Highest feature level that the node's settings permit; 0 if its release is older than 0.2.0."""
+    """Highest feature level that the node's settings permit."""
     clock_ahead_seconds: float = 0.0
     """On a leader, how far its wall clock is ahead of the wall clocks of a majority."""
     date_ahead_seconds: float = 0.0
@@ -208,29 +206,27 @@ class NodeStatus:
     identity: str = ""
     """Identity of the cluster, as in ClusterInfo."""
     not_ready_reason: str = ""
-    """Why a write at this node would not succeed now. Empty if it would succeed, or if the node's release is older than
-    0.3.0."""
+    """Why a write at this node would not succeed now. Empty if it would succeed."""
     databases: tuple[DatabaseStatus, ...] = ()
     """The databases of geraft.db, ordered by name."""
     is_quiescent: bool = False
-    """Whether the node of an idle group has suspended its heartbeats and timers; always false before 0.3.0."""
+    """Whether the node of an idle group has suspended its heartbeats and timers."""
     generation: int = 0
     """A number that each restore and recovery of the cluster raises, as in ClusterInfo."""
     run_id: str = ""
     """A random id that the node draws at each start, so that nodes which run on copies of one data directory can be
-    told apart. Empty before 0.4.0."""
+    told apart."""
     vote_error: str = ""
     """Why the node can't vote although it should be a voter. Empty if it can vote, or is a learner on purpose."""
     disk_free_bytes: int = 0
     """Free space on the node's disk."""
     disk_reserve_bytes: int = 0
-    """Free space below which the node has no room for new data; 0 if the node has no disk, or if its release is older
-    than 0.4.0."""
+    """Free space below which the node has no room for new data; 0 if the node has no disk."""
     disk_warning: str = ""
     """Why the disk needs more space soon; empty if it has enough."""
     disk_missing_bytes: int = 0
     """Disk space to add, so that the node can fetch and install a snapshot after an absence. It is 0 if the node has
-    enough, if the cluster accepts no writes without this node, or if its release is older than 0.7.0.
+    enough, or if the cluster accepts no writes without this node.
 
     Beside the base reserve, a node needs the size of its databases, or twice that size with full snapshots. For
     geraft.sql it needs three times the size of the database. In these last two cases, the older of its two snapshots
@@ -248,17 +244,15 @@ class NodeStatus:
     """Why the continuous backup fails; empty if it works, or the cluster has none."""
     backup_id: str = ""
     """A fingerprint of the place of the continuous backup that this node makes while it leads, or "none". Empty if the
-    node was started by neither a site nor geraft.open, or if its release is older than 0.7.0."""
+    node was started by neither a site nor geraft.open."""
     site_keys: tuple[str, ...] = ()
     """For each SECRET_KEY of a site that runs on this node's machine: a fingerprint, a space, and the site's name."""
     listed_ids: tuple[str, ...] = ()
-    """The ids in the list of members with which the node was started. Empty if the node got no list, or if its release
-    is older than 0.5.0."""
+    """The ids in the list of members with which the node was started. Empty if the node got no list."""
     lists_founders: bool = False
     """Whether the cluster was created with the member list in listed_ids."""
     has_read_lease: bool = False
-    """Whether the node holds a read lease, which lets it answer reads without asking another member. Always false
-    before release 0.5.0."""
+    """Whether the node holds a read lease, which lets it answer reads without asking another member."""
     lease_reads_local: int = 0
     """Number of reads since the node's start that its read lease allowed without asking another member. It includes the
     reads of other processes that share the node.
@@ -272,14 +266,13 @@ class NodeStatus:
     clients, because clients send them to the leader.
     """
     declared_name: str = ""
-    """The name that the state machine declares with the class keyword `name`. Empty if it declares none, or if the
-    node's release is older than 0.8.0."""
+    """The name that the state machine declares with the class keyword `name`. Empty if it declares none."""
     backup_trial_error: str = ""
     """Why the node could not continue the continuous backup as the leader, according to its last trial. Empty if the
-    trial has passed, if the node has no backup URL, or if its release is older than 0.8.0."""
+    trial has passed, or if the node has no backup URL."""
     is_blocking_reads: bool = False
     """Whether the app has stalled on an entry, and all running queries began after that. A client then repeats its read
-    on another member. Always false before release 0.8.0, and for geraft's own apps, which return such reads."""
+    on another member. Always false for geraft's own apps, which return such reads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -290,7 +283,7 @@ class ClusterInfo:
     members: all members, including the learners.
     cluster_id: the id of the cluster, which a restore or a recovery changes.
     identity: a random id of the cluster, which a restore or a recovery keeps. It is "" until the node has applied the
-    entry that sets it. It is also "" while the cluster follows the rules of an older release (a feature level below 3).
+    entry that sets it.
     generation: 0 for a cluster that was never restored or recovered. Each restore and recovery raises it.
     """
 
@@ -347,6 +340,3 @@ def _values(status: _Status) -> dict[str, Any]:
 def counted(count: int, one: str, many: str = "") -> str:
     """Format a number with its noun, as in "1 entry" and "2 entries". many: the plural, by default `one` plus "s"."""
     return f"{count} {one if count == 1 else many or one + 's'}"
-
-
-keep_earlier_class_paths(__name__)

@@ -117,7 +117,7 @@ class ListedEntry:
             reply = replies[address]
             if isinstance(reply, Exception):
                 errors[id] = reply
-            elif reply.node_id not in ("", id):
+            elif reply.node_id != id:
                 errors[id] = ConfigError(f"node {reply.node_id} answers there: correct the address")
             else:
                 answers[id] = reply

@@ -15,7 +15,7 @@ There are some special cases:
 
 - An undecided node accepts any list.
 - In a cluster without a secret, a founder accepts any list until it has voted or received a message from a leader.
-- Stores of earlier releases do not record the name of their cluster. If a cluster name is given, such a store accepts
+- Stores from before 0.2.0 do not record the name of their cluster. If a cluster name is given, such a store accepts
   the list of the founders. It accepts the list of the present members only while its log still names the founders.
 """
 
@@ -202,7 +202,7 @@ def _has_name(state: StoredState, identity: Identity, name: str) -> bool:
     of_name = is_store_of(identity.store_id, name)
     if of_name is not None:
         return of_name
-    # Earlier releases did not record the name. Without one, the founders may have been replaced since.
+    # Stores from before 0.2.0 lack the name. Without one, the founders may have been replaced since.
     return not name and bool(state.configurations) and state.configurations[0][0] > 1
 
 

@@ -18,7 +18,7 @@ from functools import partial
 
 from geraft import signals
 from geraft.app import RaftApp
-from geraft.common.versions import READ_LEASE_LEVEL
+from geraft.common.versions import OLDEST_WRITTEN_LEVEL
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
 from geraft.core.entries import to_microseconds
 from geraft.core.events import LogCompacted
@@ -325,7 +325,7 @@ class NodeComponents:
             applier,
             self.readers,
             # A group that may quiesce has no regular heartbeats, which would renew its leases.
-            is_allowed=lambda: applier.cluster_state.feature_level >= READ_LEASE_LEVEL and not ticks.may_quiesce,
+            is_allowed=lambda: applier.cluster_state.feature_level >= OLDEST_WRITTEN_LEVEL and not ticks.may_quiesce,
             read_past=extension.read_past,
             has_workers=extension.may_change_files is not None and not is_hosted,
         )

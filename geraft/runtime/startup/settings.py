@@ -8,7 +8,7 @@ from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
-from geraft.common.versions import allowed_level
+from geraft.common.versions import FEATURE_LEVEL, allowed_level
 from geraft.config import Config, is_same_on_all
 from geraft.core.settings import Settings
 from geraft.replicated import sessions
@@ -74,7 +74,7 @@ class ComponentSettings:
     read_threads: int = 1
     followers_read: bool = True
     feed_log_bytes_max: int = 1024 * 1024 * 1024
-    level_allowed: int = 1
+    level_allowed: int = FEATURE_LEVEL
     disk_reserve_bytes: int = 0
 
 

@@ -14,7 +14,7 @@ from geraft.core.entries import EntryTime
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 from geraft.testing.simulation.referee import require
-from geraft.testing.simulation.server import CLOCK_LEVEL, SimulatedServer
+from geraft.testing.simulation.server import SimulatedServer
 from geraft.testing.simulation.world import World
 
 LEAPS_SECONDS = (-1e8, -3600.0, -30.0, 30.0, 3600.0, 1e8)
@@ -39,7 +39,7 @@ class ClockJumps:
         self._servers = servers
         self._chance = random.Random(f"clock jumps {world.seed}")
         self._date_seconds = 0.0
-        self._memory = MemoryCluster(Structures, feature_level=CLOCK_LEVEL)
+        self._memory = MemoryCluster(Structures)
         self._memory.wall_clock = lambda: self._date_seconds
         self._jobs = self._memory.object()
         self._slots: set[int] = set()

@@ -128,7 +128,6 @@ class Simulation(World):
     seconds: the length of the period with faults.
     quiescent: whether the nodes stop their heartbeats when idle, as they do when many clusters (groups) share the same
     processes.
-    resting: the earlier name of `quiescent`.
     followers_read: whether followers answer linearizable reads themselves and are notified of commits by the leader, as
     real nodes are. Off by default, so that a random seed produces the same run as before this option existed.
     own_disks: whether the apps keep their state on disks of their own, as a DiskRaftApp does.
@@ -169,9 +168,7 @@ class Simulation(World):
         own_disks: bool = False,
         state_checks: bool = False,
         clock_jumps: bool = False,
-        resting: bool = False,
     ) -> None:
-        quiescent = quiescent or resting
         if (app_factory is None) != (commands is None or (not callable(commands) and not commands)):
             raise ConfigError("app_factory and commands go together: pass both or neither")
         self.app_factory: AppFactory | None = partial(simple_app_of, app_factory) if app_factory is not None else None

@@ -17,6 +17,7 @@ from blinker import Signal
 from geraft import signals
 from geraft.app import MakeSnapshot, RaftApp
 from geraft.calls.requests import Call
+from geraft.common.no_ops import return_false
 from geraft.core.effects import Committed
 from geraft.core.entries import NO_ENTRY, EntryBatch, StateHash
 from geraft.core.events import EntriesLoaded, Persisted
@@ -461,6 +462,8 @@ class SimulatedParts(NodeComponents):
         self.start_extension(self._server.later)
         self.applier_events.server = self._server
         self.applier_events.on_installed = self._installed
+        if not self._world.read_leases:
+            self.lease_reads.is_allowed = return_false
         publisher = self.lease_reads.publisher
         assert isinstance(publisher, CheckedPublisher)
         publisher.connect(self._server.lease_file, self._referee.read_leases)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from geraft.calls.requests import Call, Consistency, RemoteCall, TransferRequest
-from geraft.common.versions import READ_LEASE_LEVEL
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.effects import Persist
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.events import CommitNoticeDue, SettingsChanged
@@ -43,9 +43,6 @@ from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport.members.member_support import MemberSupport
 from geraft.transport.services import SnapshotSink
-
-CLOCK_LEVEL = 2
-"""First feature level at which the wall-clock time of the log may decrease."""
 
 
 class ImmediateHub:
@@ -122,13 +119,6 @@ class SimulatedServer(Server):
         self._create_store(f"{self.store_id}+", [])
         self.world.log(self.id, f"gets the empty store {self.store_id}")
 
-    @property
-    def _feature_level(self) -> int:
-        """The highest feature level that all servers allow."""
-        if self.world.read_leases:
-            return READ_LEASE_LEVEL
-        return CLOCK_LEVEL if self.world.clock_jumps else 1
-
     def enable_quiescence(self, keepalives: KeepAlives) -> None:
         """Let the server's nodes quiesce when idle. Call this before the first start."""
         self._mail.keepalives = keepalives
@@ -176,7 +166,6 @@ class SimulatedServer(Server):
                 compaction_log_bytes=world.compaction_log_bytes,
                 compaction_interval_seconds=world.compaction_interval_seconds,
                 followers_read=world.followers_read,
-                level_allowed=self._feature_level,
             ),
         )
         self._lifecycle = Lifecycle(self._parts, self.id)
@@ -564,8 +553,7 @@ class SimulatedServer(Server):
     def arrived(self, message: PeerMessage) -> None:
         """Receive a message from a peer."""
         self.heard[message.sender] = self._agenda.now
-        if (level := self._feature_level) > 1:  # a cluster gets a higher level only if all members report it
-            self._parts.calls.levels.record_support(MemberSupport(message.sender, level, level))
+        self._parts.calls.levels.record_support(MemberSupport(message.sender, FEATURE_LEVEL, FEATURE_LEVEL))
         self._parts.events.message_arrived(message)
 
     def answered(self, number: int) -> None:

@@ -201,7 +201,7 @@ class World(ABC):
 
     rng: the main random generator, which the seed determines.
     chance: a separate random generator. Drawing from it leaves the rest of the history unchanged.
-    read_leases: whether the cluster has the feature level for read leases.
+    read_leases: whether the nodes may hold read leases. Otherwise lease reads use the exclusive lease.
     read_consistencies: those from which clients choose for a read.
     at: a function that runs an action after the given number of seconds.
     """

@@ -374,9 +374,7 @@ class CallStream(ABC):
                     failed[key][1].append(call)
                 else:
                     done.append(call)
-                    values.append(
-                        answer.index if call.kind in INDEX_KINDS else answer.message or wire.empty_answer(call, answer)
-                    )
+                    values.append(answer.index if call.kind in INDEX_KINDS else answer.message)
         if done:
             self._forget(done)
             finish(done, values)

@@ -455,15 +455,13 @@ class FramedCallStream(CallStream):
         up = wire.parse(pb.HelloRep.FromString, encoded)
         connection.takes_pieces = True
         connection.begin()
-        if self._check_server is not None and up.tells_cluster:
+        if self._check_server is not None:
             self._check_server(self._ask_first(frames))
         bytes_max = min(up.message_bytes_max, self._dialer.message_bytes_max) - ENVELOPE_BYTES
-        self._packed_bytes_max = bytes_max
-        if up.takes_pieces:
-            connection.limit_send_buffer()
-            self._packed_bytes_max = min(bytes_max, PIECE_BYTES_MAX)
+        connection.limit_send_buffer()
+        self._packed_bytes_max = min(bytes_max, PIECE_BYTES_MAX)
         self._request_bytes_max = bytes_max  # from now on callers send by themselves
-        self._answers_cluster_info = up.tells_cluster
+        self._answers_cluster_info = True
         self._send()
         watch = KeepaliveTimeout(self._hub, connection, self._end_unresponsive)
         checks: Any = self._hub.hub.loop.timer(LOOK_SECONDS, LOOK_SECONDS)

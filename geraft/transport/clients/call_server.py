@@ -487,8 +487,7 @@ class InboundCallStream:
             return pb.CallAnswer(number=call.number, index=call.value)
         if (error := answer_too_large(call, len(call.value), self._message_bytes_max, self._share)) is not None:
             return _failed(call.number, error)
-        index = wire.name_of_session(call.value) if call.kind is CallKind.OPEN_SESSION else 0
-        return pb.CallAnswer(number=call.number, message=call.value, index=index)
+        return pb.CallAnswer(number=call.number, message=call.value)
 
 
 def answer_dropped(kind: CallKind) -> GeraftError:

@@ -228,7 +228,7 @@ class FramedCallService:
                 if hello.takes_pieces:
                     connection.outbox.splits_large = True
                     connection.limit_send_buffer()
-                connection.accept_hello(calls.message_bytes_max, tells_cluster=True)
+                connection.accept_hello(calls.message_bytes_max)
                 session.read(self._requests(connection, frames, services))
             finally:
                 slot.release()

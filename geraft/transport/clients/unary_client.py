@@ -19,7 +19,6 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
 from geraft.transport.clients.call_client_frames import (
-    FramesUnsupported,
     confirm_error,
     connection_error,
     exchange_hello,
@@ -170,7 +169,7 @@ class _Connection:
                 self._connection, self._address, pb.ITEM_KIND_CLUSTER_INFO_REQ, hello.SerializeToString()
             )
         if kind != pb.ITEM_KIND_HELLO_REP:
-            raise FramesUnsupported(f"{self._address} takes unary requests only over gRPC", sure=True)
+            raise BadMessage(f"a frame of kind {kind} is not an answer to a hello")
         return frames
 
     def _read_answers(self, frames: Frames) -> None:

@@ -28,7 +28,7 @@ from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail, finish
 from geraft.transport.clients.admin_requests import decode_answer, encode_admin_request
 from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer
-from geraft.transport.members.member_support import SupportTracker, support_from_status
+from geraft.transport.members.member_support import SupportTracker
 from geraft.transport.members.peer_inbound import admission_refusal
 from geraft.transport.members.peer_streams import PeerConnection, PeerConnectionOwner
 from geraft.transport.members.peer_streams_frames import FramedPeerConnection
@@ -143,7 +143,7 @@ class PeerLink:
 
         Some answers have no header that identifies their sender. The requests for these answers carry the store name,
         so that any node other than the peer rejects them. This applies to forwarded calls, admin requests and requests
-        for the leader's progress. Nodes of 0.2.0 and earlier neither send nor compare the name.
+        for the leader's progress.
         """
         return store_name(self._services.cluster_id, self._services.store_of(self.peer))
 
@@ -241,13 +241,6 @@ class PeerLink:
         self._questions.add(call)
         call.on_end(bytes, answered, failed)
 
-    def request_feature_level(self) -> None:
-        """Ask the peer for its feature level. This is needed only for peers of a release before 0.2.0.
-
-        If an answer arrives, it is passed to Services.deliver_note. Safe in any thread; never blocks.
-        """
-        self.request_status(lambda status: self._services.deliver_note(support_from_status(self.peer, status)))
-
     def request_status(self, on_answer: Callable[[pb.StatusRep], None]) -> None:
         """Ask the peer for its status. on_answer is called if an answer arrives. Safe in any thread; never blocks."""
         self._mode.enter(self._ask_status, on_answer, name="geraft question")
@@ -343,7 +336,6 @@ class PeerLink:
     # Events of the connection
 
     def connected(self, carrier: str = "grpc") -> None:
-        self._support.framed = carrier == "frames"
         carrier += self._over_tls
         log.debug("connected to %s at %s (%s)", self.peer, self.address, carrier)
         self._services.peer_connected(self.peer, carrier)

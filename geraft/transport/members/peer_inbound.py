@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 from geraft.common.logs import Logger
 from geraft.common.no_ops import do_nothing
-from geraft.common.versions import allowed_level
+from geraft.common.versions import OLDEST_WRITTEN_LEVEL, allowed_level, explain_old_member
 from geraft.config import Config
 from geraft.core.admission import Contact
 from geraft.core.membership import PeerRefusal
@@ -86,6 +86,8 @@ def admission_refusal(header: pb.Header, services: Services, contact: Contact = 
         refusal = PeerRefusal.FOREIGN_CLUSTER
     elif header.receiver != services.node_id:
         refusal = PeerRefusal.WRONG_RECEIVER
+    elif header.feature_level < OLDEST_WRITTEN_LEVEL:
+        return explain_old_member(header.sender, services.node_id)
     else:
         refusal = services.admit(header, contact)
     if refusal is PeerRefusal.FOREIGN_CLUSTER and header.leads and header.receiver == services.node_id:
@@ -561,7 +563,7 @@ class FramedPeerService:
             identified()
             connection.share = self._unknown_peer_budget.share()
             connection.bytes_max = self._bytes_max
-            connection.accept_hello(self._bytes_max, takes_timeout_now=True, tells_read_index=True)
+            connection.accept_hello(self._bytes_max)
             if stream.slot is None:
                 self._allow_large(connection)
             for kind, encoded in frames:
@@ -585,7 +587,7 @@ class FramedPeerService:
     def _allow_large(self, connection: FrameConnection) -> None:
         """Raise the message size limit for the connection of a known member.
 
-        The member's log may hold entries above the current limit, written by an earlier release or with other settings.
+        The member's log may hold entries above the current limit, written with other settings or before 0.1.0.
         """
         connection.share = None
         connection.large = LargeMessages(pb.ITEM_KIND_APPEND_ENTRY_REQ, self._large_bytes_max, self._large.share())

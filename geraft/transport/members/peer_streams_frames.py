@@ -5,9 +5,8 @@ sign of life. A successful write would not show that, because the operating syst
 process.
 
 Frames carry the same protobuf messages as gRPC does. The sending thread writes its message to the socket itself if
-there is room, which saves the wake-ups of a gRPC stream. A member gets all messages over gRPC if it runs the first
-release, uses a gRPC server of the host application, or runs in a RaftHost. PeerStatus.carrier shows whether frames or
-gRPC are used.
+there is room, which saves the wake-ups of a gRPC stream. A member gets all messages over gRPC if it uses a gRPC server
+of the host application, or runs in a RaftHost. PeerStatus.carrier shows whether frames or gRPC are used.
 """
 
 from __future__ import annotations
@@ -55,8 +54,8 @@ UNSURE_SECONDS = 60.0
 """Maximum time before frames are tried again with a member that only seems not to support them.
 
 The lack of support is certain only if the member answers the preface in another protocol while gRPC is connected to it.
-Otherwise the failure may be temporary. The other end may be an earlier release that is being replaced, or a proxy that
-accepts connections while the process is down.
+Otherwise the failure may be temporary. The other end may be a process that is being replaced, or a proxy that accepts
+connections while the process is down.
 """
 
 
@@ -64,8 +63,7 @@ class FramedPeerConnection:
     """The connections in frames to one member: one for appends, one for all other messages, and a third one if calls
     are forwarded.
 
-    gRPC is used for a member that does not support frames: a member of an earlier release, or a member on a gRPC server
-    of the host application.
+    gRPC is used for a member that does not support frames, such as one on a gRPC server of the host application.
     """
 
     keepalive: ProcessKeepalive | None = None
@@ -117,12 +115,12 @@ class FramedPeerConnection:
             self._grpc.up and (self._certainly_grpc or passed_seconds < UNSURE_SECONDS)
         ):
             return False
-        self._grpc_since = None  # the member may run another release by now
+        self._grpc_since = None  # another process may run the member by now
         self._grpc.stop_reopening()
         return True
 
     def put(self, kind: int, encoded: bytes | Pieces) -> None:
-        if not self.takes_frames or (kind == pb.ITEM_KIND_TIMEOUT_NOW_REQ and not self._others.takes_timeout_now):
+        if not self.takes_frames or (kind == pb.ITEM_KIND_TIMEOUT_NOW_REQ and not self._others.up):
             self._grpc.put(kind, encoded)
             return
         wanted, other = (
@@ -143,7 +141,7 @@ class FramedPeerConnection:
             self.link.disconnected(reason)
 
     def _grpc_ended(self, reason: str) -> None:
-        self._certainly_grpc = False  # the next process may run another release
+        self._certainly_grpc = False  # the next process may support frames
         self.disconnected(reason)
 
     def fall_back_to_grpc(self, *, sure: bool) -> None:
@@ -239,15 +237,8 @@ class FramedPeerStream(ReconnectingStream):
         self._greenlet: gevent.Greenlet[[], None] | None = None
         self._unanswered = 0
         self._close_reason = ""
-        self._takes_timeout_now = False
         self.read_questions: ReadQuestions | None = None
-        """The object through which the member is asked for the read index. None unless the connection is up and the
-        member supports these requests."""
-
-    @property
-    def takes_timeout_now(self) -> bool:
-        """Whether the member accepts TimeoutNow over this connection, according to its answer to the hello."""
-        return self._up and self._takes_timeout_now
+        """The object through which the member is asked for the read index. None unless the connection is up."""
 
     def _new_outbox(self) -> SendQueue:
         return FrameOutbox(self._hub)
@@ -325,13 +316,12 @@ class FramedPeerStream(ReconnectingStream):
             raise BadMessage(f"a frame of kind {kind} is not an answer to a hello")
         answer = wire.parse(pb.HelloRep.FromString, encoded)
         self._streams.message_bytes_max = answer.message_bytes_max
-        self._takes_timeout_now = answer.takes_timeout_now
         connection.begin()
         self._is_up(outbox)
         watch = None if self._appends else KeepaliveTimeout(self._hub, connection, self._streams.reopen)
         questions = ReadQuestions(outbox, self._streams.link.accepts)
         try:
-            self.read_questions = questions if answer.tells_read_index else None
+            self.read_questions = questions
             for kind, encoded in frames:
                 if kind in wire.REPLY_KINDS:
                     self._streams.link.take_encoded(kind, encoded)

@@ -12,8 +12,8 @@ A large message can be sent in pieces, if the other end supports that, so that o
 piece is a frame of the message's kind, with the bit PIECE set in its size field. The last piece also has the bit LAST.
 Only whole messages may be sent between two pieces.
 
-Large commands and answers are sent in pieces, so that small calls and heartbeats can pass them. Appends, and messages
-for earlier releases, are always sent whole.
+Large commands and answers are sent in pieces, so that small calls and heartbeats can pass them. Appends are always
+sent whole.
 
 The first frame is a hello, and its answer lists the features that the server supports. A message above the size limit
 closes the connection before the message is read. An end that waits for answers closes the connection after 1.5 s
@@ -486,27 +486,17 @@ class FrameConnection(FrameReader):
         if self._socket.send(encoded, MSG_NOSIGNAL) != len(encoded):
             raise OSError(errno.EAGAIN, "the first bytes of a new connection do not fit into its send buffer")
 
-    def accept_hello(
-        self,
-        bytes_max: int,
-        *,
-        tells_cluster: bool = False,
-        takes_timeout_now: bool = False,
-        tells_read_index: bool = False,
-    ) -> None:
+    def accept_hello(self, bytes_max: int) -> None:
         """Accept the connection: answer the hello and start the outbox. Raises OSError.
 
         bytes_max: size of the largest message that this end accepts.
-        tells_cluster: whether this end answers requests for the leader over the connection.
-        takes_timeout_now: whether a leader may transfer its leadership over the connection.
-        tells_read_index: whether a follower may request the read index over the connection.
         """
-        answer = pb.HelloRep(
+        answer = pb.HelloRep(  # release 0.8.0 reads the four flags
             message_bytes_max=bytes_max,
-            tells_cluster=tells_cluster,
-            takes_timeout_now=takes_timeout_now,
             takes_pieces=self.takes_pieces,
-            tells_read_index=tells_read_index,
+            tells_cluster=True,
+            takes_timeout_now=True,
+            tells_read_index=True,
         )
         self.send_now(PREFACE + frame(pb.ITEM_KIND_HELLO_REP, answer.SerializeToString()))
         self.begin()

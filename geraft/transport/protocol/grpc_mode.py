@@ -21,9 +21,7 @@ from geraft.threads.hub import HubThread
 from geraft.threads.native import interpreter_is_ending, start_native_thread
 from geraft.threads.pool import ThreadPool
 from geraft.threads.waiters import Waiter, run_and_answer
-from geraft.threads.waiters import sleep as sleep  # 0.2.0 defined it here
 from geraft.transport.protocol.outboxes import GeventOutbox, NativeOutbox, Outbox
-from geraft.transport.protocol.outboxes import SendQueue as SendQueue  # 0.2.0 defined it here
 
 log = Logger(__name__)
 

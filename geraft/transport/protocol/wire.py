@@ -11,7 +11,6 @@ from typing import Any, Protocol
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as Record
 
-from geraft.calls.requests import Call, CallKind
 from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.entries import INDEX_MAX, STATE_HASHES_MAX, TERM_MARKS_MAX, EntryId, Pieces, StateHash, TermMark
 from geraft.core.messages import (
@@ -223,25 +222,6 @@ def encode_in_pieces(
     return encoded
 
 
-def name_of_session(answer: bytes) -> int:
-    """Decode the answer to an OPEN_SESSION call, and return the number of the new session.
-
-    This is needed only for callers of a release before 0.1.0, which read no other field of the answer.
-    """
-    return pb.OpenSessionRep.FromString(answer).session
-
-
-def empty_answer(call: Call, answer: pb.CallAnswer) -> bytes:
-    """Return the value for an answer that has no payload, which is usually b"".
-
-    The exception is an OPEN_SESSION answer from a release before 0.1.0, which identifies the new session only by its
-    log index. In that case an encoded OpenSessionRep is built from the index.
-    """
-    if call.kind is CallKind.OPEN_SESSION and answer.index:
-        return pb.OpenSessionRep(session=answer.index, index=answer.index).SerializeToString()
-    return b""
-
-
 def header_of(record: Any) -> pb.Header:
     """Return the record's header, after checking its ids and its term. Raises BadMessage."""
     if not record.HasField("header"):
@@ -436,7 +416,7 @@ def heartbeat(record: pb.HeartbeatReq) -> Heartbeat:
         round=checked_index(record.round),
         acknowledged=_decode_acknowledged(record),
         elapsed_us=_checked_time(record.elapsed_us),
-        lease_seconds=_checked_silence(record.promise_seconds) if record.HasField("promise_seconds") else None,
+        lease_seconds=_checked_silence(record.promise_seconds),
         read_lease=_decode_read_lease(record.read_lease) if record.HasField("read_lease") else None,
         members_need_after=checked_index(record.members_need_after),
     )
@@ -619,8 +599,7 @@ def shows_leader(answer: pb.ClusterInfoRep) -> bool:
     """Return whether the answer shows that the server's cluster has a leader.
 
     A learner's answer does not count. A voter stops reporting a silent leader when it starts an election, but a learner
-    reports its last leader for ever. Before release 0.3.0 an answer does not identify the answering node, so any leader
-    in such an answer counts.
+    reports its last leader for ever.
     """
     voter_ids = [voter.id for voter in answer.configuration.voters]
-    return bool(answer.leader_id) and answer.node_id in ("", answer.leader_id, *voter_ids)
+    return bool(answer.leader_id) and answer.node_id in (answer.leader_id, *voter_ids)
