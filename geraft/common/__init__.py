@@ -9,13 +9,11 @@ sqlite_mutexes.py     a forked child unlocks the global mutexes of SQLite
 kept_sources.py       a running process keeps its release while another one is installed
 logs.py               loggers that work on every thread, and the audit log
 mod_wsgi.py           rejects what would hang in a subinterpreter of mod_wsgi
-moved_modules.py      the earlier import paths of modules that have moved
 no_ops.py             the defaults of optional callbacks
 phases.py             the phases in the life of a node
 platform.py           differences between Linux and macOS
 private_names.py      one warning for each missing private name of gevent, gunicorn or uvicorn
 read_deadline.py      the time by which the query of another process must start
-same_release.py       prevents a node that consists of the modules of two releases
 scratch_directory.py  a temporary directory that a forked child does not delete
 signatures.py         signatures of functions whose annotations contain undefined names
 table_connection.py   one transaction around several writes of sqlite-utils

@@ -97,7 +97,6 @@ def test_the_list_of_verbs_loads_none_of_them() -> None:
         "geraft.cli",
         "geraft.admin",
         "geraft.admin.command",
-        "geraft.common.moved_modules",
         "geraft.common",
         "geraft.common.lazy",
         "geraft.errors",
