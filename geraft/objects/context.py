@@ -144,10 +144,6 @@ class Context:
         self.rules = RULES[level]
 
     @property
-    def feature_level(self) -> int:
-        return self.rules.level
-
-    @property
     def within_entry(self) -> bool:
         """Whether a log entry is being applied, so that a command called now is part of it."""
         return self._within

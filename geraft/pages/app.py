@@ -357,7 +357,7 @@ class DatabasesApp(TimedAppAdapter):
         database = self.state_of(request.name)
         place = database.place_of(request.token)
         head = database.head  # after the place: a new holder must see the commit of the last one
-        level, generation = context.feature_level, context.generation
+        level, generation = context.rules.level, context.generation
         reply = Reply(level, generation, head.version, head.entry_index, place, is_accepted).encode()
         return reply + Source(self._term_began_us(), head.token, self._node_id).encode() if has_source else reply
 

@@ -75,7 +75,7 @@ class MemoryStore(SimpleRaftApp):
         self.context.elapsed_seconds = time.elapsed_seconds
 
     def feature_level_raised(self, level: int) -> None:
-        self.context.feature_level, self.context.rules = level, RULES[level]
+        self.context.rules = RULES[level]
 
     def snapshot(self) -> bytes:
         records = {name: database.to_record() for name, database in self.databases.items()}

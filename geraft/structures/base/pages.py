@@ -1,7 +1,7 @@
 """Reading of large structures page by page: each page is one query, and writes may come between two of them.
 
 A page has at most PAGE_ITEMS items, and ends with the item that reaches PAGE_BYTES. A page that reaches neither limit
-is the last one. All releases follow this rule.
+is the last one.
 """
 
 from __future__ import annotations

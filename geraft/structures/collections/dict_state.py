@@ -77,7 +77,7 @@ class DictState(Collection):
         return key in self.items
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
-        if not what:  # snapshots of 0.1.0 have empty ones
+        if not what:  # snapshots of 0.1.0 and before may have empty ones
             return
         if what == WHOLE_DICT:
             self.clear()
