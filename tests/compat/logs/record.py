@@ -1,0 +1,147 @@
+"""Record logs with the code of a release: python tests/compat/logs/record.py COMMIT NAME...
+
+NAME is "level-" and the feature levels that the logs have in turn, such as level-3 or level-2-7. Writes
+NAME.msgpack.xz. A first process of the release writes the entries, and a second one evaluates them as the tests do.
+"""
+
+from __future__ import annotations
+
+import lzma
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+from replay import CLASSES, HERE, PYTHON, Log, register_generated_types, replay, replica_of
+from scripts import SCRIPTS, Writer
+
+from geraft.core.entries import EntryKind, EntryTime
+from geraft.kv import list_pairs
+from geraft.pages.commands import Kind, encode_request
+from geraft.replicated.encoding import encode_batch
+from geraft.sql.statements import Statement, pack_statements, read_results, read_statements
+
+GENERATED = {"structures": 500, "sql": 150, "databases": 80}
+"""The machines of the release's tests/differential that generate further logs, and the lengths of these logs."""
+
+
+def scripted(name: str, levels: Sequence[int]) -> Writer:
+    app, script = SCRIPTS[name]
+    log = Writer(app, has_large_calls=levels in ([1], [2]))
+    for level in levels:
+        log.raise_level(level)
+        script(log)
+    return log
+
+
+def generated(machine: str, level: int) -> Writer:
+    """Return random calls of all commands. Each entry keeps its index, as later calls contain earlier answers."""
+    from differential import generated_log
+    from differential.entries import Check
+
+    log = Writer("sql" if machine == "sql" else "Structures")
+    is_sql_of_level_1 = (machine, level) == ("sql", 1)
+    entries = generated_log(machine, 1, 2 if is_sql_of_level_1 else level, GENERATED[machine])
+    for entry in entries if is_sql_of_level_1 else ():  # level 1 would refuse each schema, because of its R-tree
+        entry.level, entry.verdict = 1, None
+        if entry.command is not None and b"rtree" in entry.command:
+            entry.command = pack_statements(one for one in read_statements(entry.command) if "rtree" not in one.sql)
+    for entry in entries:
+        log.time = EntryTime(round(entry.time.elapsed_seconds * 1e6), round(entry.time.wall_seconds * 1e6))
+        if entry.level != log.level:
+            log.raise_level(entry.level)
+        elif entry.command is not None:
+            log.append(EntryKind.COMMAND, entry.command)
+        else:
+            log.check(full=entry.check is Check.FULL_HASH)
+    for entry in entries:
+        if entry.verdict is not None:
+            log.verdict(entry.index, accepted=entry.verdict)
+    return log
+
+
+def queries_of(log: Writer) -> list[bytes]:
+    """Return queries that read the whole state after the log."""
+    from differential.structure_calls import StructureCalls
+
+    if log.app == "kv":
+        return [list_pairs("")]
+    if log.app in ("Journal", "Tally"):
+        return [log.packed("content")]
+    queries = []
+    with replica_of(log.app, log.batches) as replica:
+
+        def read(query: bytes) -> bytes:
+            queries.append(query)
+            return replica.app.process_read(query)
+
+        def select(sql: str) -> Any:
+            return read_results(read(pack_statements([Statement(sql)])))[0].rows
+
+        for batch in log.batches:
+            list(replica.apply(batch))
+        if log.app == "sql":
+            schema = select("SELECT type, name, sql FROM sqlite_schema WHERE tbl_name <> '_geraft' ORDER BY name")
+            indexes = tuple(f"{name}_" for _, name, sql in schema if "VIRTUAL" in (sql or ""))
+            for kind, name, _ in schema:  # the layout of a search index and its statistics depend on the node
+                if kind == "table" and not name.startswith(("sqlite_stat", *indexes)):
+                    read(pack_statements([Statement(f'SELECT * FROM "{name}"')]))
+        else:
+            type("Calls", (StructureCalls,), {"kind": CLASSES[log.app]}).read_state(SimpleNamespace(process_read=read))
+            queries += [encode_request(Kind.QUERY, status.name) for status in replica.app.database_statuses()]
+    return queries
+
+
+def write(name: str) -> dict[str, Log]:
+    levels = [int(level) for level in name.split("-")[1:]]
+    writers = {script: scripted(script, levels) for script in (SCRIPTS if any(levels) else ["cluster", "structures"])}
+    if len(levels) == 1 and levels[0]:
+        writers |= {f"generated {machine}": generated(machine, levels[0]) for machine in GENERATED}
+    for log in writers.values():
+        log.check(full=True)
+    return {
+        name: Log(
+            app=log.app,
+            batches=list(map(encode_batch, log.batches)),
+            queries=queries_of(log),
+            results=[],
+            python=PYTHON,
+        )
+        for name, log in writers.items()
+    }
+
+
+def evaluate(logs: dict[str, Log]) -> dict[str, Log]:
+    register_generated_types()
+    return {name: {**log, "results": list(replay(log))} for name, log in logs.items()}
+
+
+def main() -> None:
+    commit, *names = sys.argv[1:]
+    if commit == "--write":
+        sys.stdout.buffer.write(msgpack.packb(write(*names)))
+        return
+    if commit == "--evaluate":
+        sys.stdout.buffer.write(msgpack.packb(evaluate(msgpack.unpackb(sys.stdin.buffer.read()))))
+        return
+    with tempfile.TemporaryDirectory() as source:
+        archive = ["git", "archive", commit, "geraft", "tests/differential"]
+        files = subprocess.run(archive, cwd=HERE.parents[2], check=True, capture_output=True)
+        subprocess.run(["tar", "-x"], cwd=source, input=files.stdout, check=True)
+        environment = {**os.environ, "PYTHONPATH": f"{source}:{source}/tests", "GERAFT_PLUGINS_OFF": "all"}
+        for name in names:
+            logs = b""
+            for step in (["--write", name], ["--evaluate"]):
+                command = [sys.executable, __file__, *step]
+                logs = subprocess.run(command, env=environment, input=logs, stdout=subprocess.PIPE, check=True).stdout
+            size_bytes = Path(HERE, f"{name}.msgpack.xz").write_bytes(lzma.compress(logs))
+            print(f"{name}.msgpack.xz: {size_bytes} bytes", flush=True)
+
+
+if __name__ == "__main__":
+    main()
