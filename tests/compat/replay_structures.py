@@ -20,8 +20,7 @@ def replay(level: int, entries: list[Any], snapshot: bytes | None) -> dict[str, 
     """Return the answer and the state hash after each entry, and a snapshot of the last state."""
     app = ObjectApp(Structures)
     app.restore(snapshot)
-    if level > 1:
-        app.feature_level_raised(level)
+    app.feature_level_raised(level)
     answers, hashes = [], []
     for index, content in entries:
         try:

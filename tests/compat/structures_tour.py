@@ -10,7 +10,7 @@ from decimal import Decimal
 from queue import Empty
 from uuid import UUID
 
-from geraft.errors import FeatureLevelTooLow, WrongKind
+from geraft.errors import WrongKind
 from geraft.structures import Structures, Transaction
 from geraft.structures.queueing.queues import messages_of
 from geraft.structures.queueing.takes import Take
@@ -56,10 +56,8 @@ def use_dicts(store: Structures) -> None:
         transaction.put("mails", "bob")
 
     store.transact(move)
-    with suppress(FeatureLevelTooLow):
-        store.transact(move_and_put)
-    with suppress(FeatureLevelTooLow):
-        store.dicts_change_and_expire([], [("brief", "key", [1], 0)], [("brief", [], 5), ("accounts", [2], 5)])
+    store.transact(move_and_put)
+    store.dicts_change_and_expire([], [("brief", "key", [1], 0)], [("brief", [], 5), ("accounts", [2], 5)])
     store.flags("features").set("search", share=0.1, subjects=["ann"])
 
 
@@ -73,12 +71,12 @@ def use_caches(store: Structures) -> None:
     pages.incr("hits")
     pages.expire("hits", 5)
     pages.delete("/7")
-    with suppress(FeatureLevelTooLow):  # the first key was deleted after its miss, and the second one exists
-        store.cache_fill("pages", [(key, "filled", 100, 1) for key in ("/7", "hits", "/new")], 5, 3)
-    with suppress(FeatureLevelTooLow):  # each write drops the large item of the one before
-        store.cache_set_limited("large", {"small": 1, "a": bytes(4100)}, 0, 0, 3, 5000, [6, 4101])
-        store.cache_add_limited("large", "b", ["b" * 4100], 0, 0, 3, 5000, [4105])
-        store.cache_fill_limited("large", [("c", bytes(4100), 100, 2)], 0, 3, 5000, [4101])
+    # The first key was deleted after its miss, and the second one exists.
+    store.cache_fill("pages", [(key, "filled", 100, 1) for key in ("/7", "hits", "/new")], 5, 3)
+    # Each write drops the large item of the one before.
+    store.cache_set_limited("large", {"small": 1, "a": bytes(4100)}, 0, 0, 3, 5000, [6, 4101])
+    store.cache_add_limited("large", "b", ["b" * 4100], 0, 0, 3, 5000, [4105])
+    store.cache_fill_limited("large", [("c", bytes(4100), 100, 2)], 0, 3, 5000, [4101])
 
 
 def use_sets(store: Structures) -> None:
@@ -139,11 +137,9 @@ def use_queues(store: Structures) -> None:
     (message,) = messages_of(waiting)
     message.acknowledge(lambda transaction: transaction.put("tasks", "next"))
     tasks.take().release(delay_seconds=1)
-    with suppress(FeatureLevelTooLow):
-        store.queue_take("idle", b"of a worker of 0.2.0", 5.0, 0, 60.0)
+    store.queue_take("idle", b"of a worker that waits", 5.0, 0, 60.0)
     tasks.put_many(["a", "b"])
-    with suppress(FeatureLevelTooLow):
-        tasks.clear()
+    tasks.clear()
 
 
 def use_claims(store: Structures) -> None:
@@ -158,8 +154,7 @@ def use_claims(store: Structures) -> None:
     barrier.reset()
     store.claim("lock", "left", b"of a holder that dies", 5.0)
     store.claims_renew([("left", b"of a holder that dies", 10.0)])
-    with suppress(FeatureLevelTooLow):
-        store.claims_renew_in_groups([], [(b"group", 10.0, 1, 0, [("left", [b"of a holder that dies"])], [])])
+    store.claims_renew_in_groups([], [(b"group", 10.0, 1, 0, [("left", [b"of a holder that dies"])], [])])
 
 
 def use_the_rest(store: Structures) -> None:
