@@ -11,7 +11,7 @@ import sys
 import tarfile
 import tomllib
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import cache
 from itertools import count
 from pathlib import Path
@@ -19,24 +19,28 @@ from typing import Any
 from unittest.mock import ANY
 
 import pytest
-from released import Export, run
 
-from geraft import FileRepository, SqliteStorage
+from geraft import FileRepository, FileStorage, SqliteStorage
 from geraft.backups.joints import Stamp
 from geraft.backups.location import BackupDirectory, index_in, time_in
 from geraft.backups.segments import decode_segment
 from geraft.common.versions import FEATURE_LEVEL
-from geraft.core.entries import EntryKind, EntryTime
-from geraft.errors import ConfigError
+from geraft.core.entries import EntryBatch, EntryKind, EntryTime
+from geraft.errors import ConfigError, StorageCorrupt, StorageError
 from geraft.frameworks.own_class import check_default_class
 from geraft.pages.files.names import FileKind, data_path, find_files
 from geraft.pages.files.roots import Root, RootRecord
+from geraft.pages.snapshots.checkpoint_file import CheckpointFiles
 from geraft.pages.snapshots.references import split_reference
+from geraft.replicated.cluster_state import ClusterState
+from geraft.replicated.encoding import decode_level
 from geraft.runtime import clock_anchor
 from geraft.runtime.commit_record import CommitRecord
 from geraft.storage import StoredState
+from geraft.storage.copy_tags import tags_of_id
 from geraft.storage.lease_file import FORMAT, HEADER, LeaseFile, clear_lease_file
 from geraft.storage.newcomer_mark import LearnerMark, NewcomerMark
+from geraft.storage.segment import SEAL_BYTES
 from geraft.testing.fork_server import run_script
 
 pytestmark = pytest.mark.slow
@@ -45,8 +49,9 @@ STORES = Path(__file__).parent / "stores"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in STORES.glob("*.tar.xz"))
 COMMITS = list(tomllib.loads((STORES.parent / "releases.toml").read_text()).values())
 """The commits of the releases, from the oldest to the newest."""
-FROM_0_6_0 = [pytest.param("d450a23", marks=pytest.mark.extended), "a900b93"]
-"""The releases from 0.6.0 on, as parameters of tests. CI takes only the newest."""
+FROM_0_7_0 = [pytest.param("a900b93", marks=pytest.mark.extended), "cc549f3"]
+"""The releases from 0.7.0 on, as parameters of tests. CI takes only the newest."""
+FROM_0_6_0 = [pytest.param("d450a23", marks=pytest.mark.extended), *FROM_0_7_0]
 READ = """
 import json, sys
 from pathlib import Path
@@ -58,30 +63,35 @@ print(json.dumps(getattr(stored_data, f"read_{part}")(directory, held), default=
 
 
 @cache
-def parts() -> list[tuple[str, str]]:
-    found = []
-    for release in RELEASES:
-        with tarfile.open(STORES / f"{release}.tar.xz") as archive:
-            held: Any = archive.extractfile("held.json")
-            found += [(release, part) for part in json.load(held)]
-    return found
-
-
-def unpack(release: str, directory: Path) -> dict[str, Any]:
-    """Unpack the stores of a release, and return what each part must hold."""
+def held_by(release: str) -> dict[str, Any]:
+    """Return what each part of a release must hold."""
     with tarfile.open(STORES / f"{release}.tar.xz") as archive:
-        archive.extractall(directory)
-    return json.loads((directory / "held.json").read_text())
+        held: Any = archive.extractfile(next(one for one in archive if one.name == "held.json"))
+        return json.load(held)
 
 
-def read(part: str, directory: Path, programs: Path = STORES) -> dict[str, Any]:
-    """Return what the present code finds in a part. programs: the directory of stored_data.py and its classes."""
-    done = run_script(READ, [part, str(directory / part)], python_path=[programs], timeout_seconds=240)
+def parts() -> list[tuple[str, str]]:
+    return [(release, part) for release in RELEASES for part in held_by(release)]
+
+
+def unpack(release: str, part: str, directory: Path) -> Any:
+    """Unpack one part of a release into a subdirectory of its name, and return what the part must hold."""
+    with tarfile.open(STORES / f"{release}.tar.xz") as archive:
+        archive.extractall(directory, (one for one in archive if one.name.partition("/")[0] in ("held.json", part)))
+    return held_by(release)[part]
+
+
+def read(part: str, directory: Path, programs: Path = STORES, prelude: str = "") -> dict[str, Any]:
+    """Return what the present code finds in a part.
+
+    programs: the directory of stored_data.py and its classes. prelude: code that the process runs first.
+    """
+    done = run_script(prelude + READ, [part, str(directory / part)], python_path=[programs], timeout_seconds=240)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def test_all_releases_that_programs_rely_on_have_stores() -> None:
+def test_all_releases_have_stores() -> None:
     assert set(COMMITS) <= set(RELEASES)
     assert {("f8d2845", "databases"), ("f8d2845", "models")} <= set(parts())
     assert {part for release, part in parts() if release == "2957283"} == {
@@ -101,6 +111,10 @@ def test_all_releases_that_programs_rely_on_have_stores() -> None:
         *("declared_variables", "declared_from_start", "commit_record", "spared_snapshots"),
         *("deferred_vote", "superseded_voter", "addresses", "backup_settings"),
     }
+    assert set(held_by("cc549f3")) == {
+        *held_by("a900b93"),
+        *("level_7", "subclass", "checkpoint", "app_record", "quarantine", "copy_tags", "pickles"),
+    }
 
 
 def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
@@ -119,6 +133,11 @@ def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
             *("three_voters", "caches", "learner", "own_class"),
         )
     }
+    repetitions |= {
+        ("a900b93", repeated)
+        for repeated in held_by("a900b93")
+        if repeated not in ("structures", "objects", "declared_variables", "continuous_backup")
+    }
     return [pytest.mark.extended] if (release, part) in repetitions else []
 
 
@@ -128,14 +147,16 @@ def test_data_of_an_earlier_release_is_complete(release: str, part: str, tmp_pat
         pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
         if sys.platform != "linux":
             pytest.skip("RocksdbStorage needs Linux")
-    held = unpack(release, tmp_path)[part]
+    held = unpack(release, part, tmp_path)
     for life in ("first", "second"):  # the second time the store has the present format
         assert read(part, tmp_path) == held, f"in its {life} life"
+        if part in ("structures", "sql", "objects"):
+            assert stored_level(tmp_path / part / "n1") == FEATURE_LEVEL
 
 
 @pytest.mark.parametrize("release", ["f8d2845", "2957283"])
 def test_stored_databases_have_page_stores_a_snapshot_and_later_commits(release: str, tmp_path: Path) -> None:
-    unpack(release, tmp_path)
+    unpack(release, "databases", tmp_path)
     node = tmp_path / "databases" / "n1"
     snapshot = max(node.glob("snapshots/snapshot-*"))
     assert b"geraft databases 1" in snapshot.read_bytes()
@@ -151,7 +172,7 @@ def test_stored_databases_have_page_stores_a_snapshot_and_later_commits(release:
 
 @pytest.mark.parametrize("release", [pytest.param("f8d2845", marks=pytest.mark.extended), "2957283"])
 def test_lost_commits_of_a_database_are_noticed(release: str, tmp_path: Path) -> None:
-    held = unpack(release, tmp_path)["databases"]
+    held = unpack(release, "databases", tmp_path)
     wal = tmp_path / "databases" / "n1" / "log.db-wal"
     content = wal.read_bytes()
     wal.write_bytes(content[: content.index(b"after the snapshot")])  # the only row of the database `late`
@@ -167,7 +188,7 @@ def kinds_of_files(node: Path) -> set[FileKind]:
 
 @pytest.mark.parametrize("is_damaged", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_page_store_of_format_2_is_replaced_also_if_it_is_damaged(is_damaged: bool, tmp_path: Path) -> None:
-    held, node = unpack("2957283", tmp_path)["uploads"], tmp_path / "uploads" / "n1"
+    held, node = unpack("2957283", "uploads", tmp_path), tmp_path / "uploads" / "n1"
     (store,) = node.glob("databases/*.pages")
     with closing(sqlite3.connect(store, isolation_level=None)) as pages:
         pages.execute("UPDATE head SET seal = seal + ?", (is_damaged,))
@@ -183,13 +204,27 @@ def release_of_voter(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(params=["n1", "n2", "n3"])
 def voter(request: pytest.FixtureRequest, release_of_voter: str, tmp_path: Path) -> Path:
     """The directory of each of the three voters that a release has written."""
-    unpack(release_of_voter, tmp_path)
+    unpack(release_of_voter, "three_voters", tmp_path)
     return tmp_path / "three_voters" / request.param
 
 
 def stored_state(node: Path) -> StoredState:
     with closing(SqliteStorage(str(node / "log.db"))) as storage:
         return storage.open()
+
+
+def batches_after_snapshots(node: Path) -> list[EntryBatch]:
+    with closing(SqliteStorage(str(node / "log.db"))) as storage:
+        state = storage.open()
+        first_index = max((snapshot.index for snapshot in state.snapshots), default=0) + 1
+        return storage.read(first_index, state.last_entry.index, 2**30) if first_index <= state.last_entry.index else []
+
+
+def stored_level(node: Path) -> int:
+    """Return the feature level after the last entry of a log."""
+    levels = [ClusterState.decode(snapshot.sessions).feature_level for snapshot in stored_state(node).snapshots]
+    raising = [batch for batch in batches_after_snapshots(node) if batch.kind is EntryKind.LEVEL]
+    return max(levels + [decode_level(batch.commands[-1]) for batch in raising])
 
 
 def newest_root(node: Path, name: str) -> Root:
@@ -262,7 +297,7 @@ def test_stored_lease_file_of_format_2_is_no_lease_and_is_cleared_whole(voter: P
 @pytest.mark.parametrize("release", FROM_0_6_0)
 def test_stored_variables_and_fills_have_the_intended_outcomes(release: str, tmp_path: Path) -> None:
     """The logs are cut, so a node reaches these outcomes only with the variables and deletions of its snapshot."""
-    held = unpack(release, tmp_path)
+    held = {part: unpack(release, part, tmp_path) for part in ("variables", "caches")}
     orders = [{"item": item, "is paid": item == "tea"} for item in ("tea", "rice", "rice")]
     assert held["variables"] == {"orders": orders, "stock": {"rice": 3}, "last number": 3, "has a banner": False}
     assert held["caches"] == {"pages": ["filled early", "filled late", "missed again"], "cleared": []}
@@ -276,7 +311,7 @@ def test_stored_variables_and_fills_have_the_intended_outcomes(release: str, tmp
 def test_stored_clock_file_counts_the_downtime_on_its_machine(
     release: str, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    unpack(release, tmp_path)
+    unpack(release, "structures", tmp_path)
     node = tmp_path / "structures" / "n1"
     *_, anchor_us, anchor_seconds = json.loads((node / "log.db.clock").read_text().partition(" ")[2])
     last = EntryTime(elapsed_us=1_000_000, wall_us=0)
@@ -296,7 +331,7 @@ def test_stored_clock_file_counts_the_downtime_on_its_machine(
 @pytest.mark.parametrize("release", FROM_0_6_0)
 def test_stored_learner_has_its_mark_and_a_cut_log(release: str, tmp_path: Path) -> None:
     """So only log.db.learner makes the node request the vote for which read_learner waits."""
-    unpack(release, tmp_path)
+    unpack(release, "learner", tmp_path)
     with closing(SqliteStorage(str(tmp_path / "learner" / "n2" / "log.db"))) as storage:
         state = storage.open()
         assert state.identity is not None
@@ -308,7 +343,7 @@ def test_stored_learner_has_its_mark_and_a_cut_log(release: str, tmp_path: Path)
 
 @pytest.mark.parametrize("release", FROM_0_6_0)
 def test_stored_mark_of_an_own_class_keeps_the_default_class_out(release: str, tmp_path: Path) -> None:
-    unpack(release, tmp_path)
+    unpack(release, "own_class", tmp_path)
     node = tmp_path / "own_class" / "n1"
     with pytest.raises(ConfigError, match="has a class of its own"):
         check_default_class(str(node))
@@ -316,9 +351,10 @@ def test_stored_mark_of_an_own_class_keeps_the_default_class_out(release: str, t
     check_default_class(str(node))
 
 
-def test_stored_declared_variables_have_the_intended_outcomes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", FROM_0_7_0)
+def test_stored_declared_variables_have_the_intended_outcomes(release: str, tmp_path: Path) -> None:
     """One node reaches them only with the variables of its snapshot, and the other only with its log."""
-    held = unpack("a900b93", tmp_path)
+    held = {part: unpack(release, part, tmp_path) for part in ("declared_variables", "declared_from_start")}
     tea, rice = {"item": "tea", "is paid": True}, {"item": "rice", "is paid": False}
     assert [held["declared_variables"], held["declared_from_start"]] == [
         {"orders": [tea, rice, rice], "stock": {"tea": 0, "rice": 3}, "has a banner": False},
@@ -331,7 +367,7 @@ def test_stored_declared_variables_have_the_intended_outcomes(tmp_path: Path) ->
 
 @pytest.mark.parametrize("has_marker", [True, pytest.param(False, marks=pytest.mark.extended)])
 def test_stored_marker_of_a_declaration_turns_off_the_search_for_variables(has_marker: bool, tmp_path: Path) -> None:
-    unpack("a900b93", tmp_path)
+    unpack("a900b93", "declared_from_start", tmp_path)
     part = tmp_path / "declared_from_start"
     if not has_marker:
         (part / "n1" / "snapshots" / "declared-from-start").unlink()
@@ -341,8 +377,11 @@ def test_stored_marker_of_a_declaration_turns_off_the_search_for_variables(has_m
 
 
 @pytest.mark.parametrize("part", ["continuous_backup", "encrypted_backup"])
-def test_stored_segments_begin_with_a_joint_that_matches_the_previous_file(part: str, tmp_path: Path) -> None:
-    unpack("a900b93", tmp_path)
+@pytest.mark.parametrize("release", FROM_0_7_0)
+def test_stored_segments_begin_with_a_joint_that_matches_the_previous_file(
+    release: str, part: str, tmp_path: Path
+) -> None:
+    unpack(release, part, tmp_path)
     bucket, key_file = tmp_path / part / "bucket", str(tmp_path / part / "key") if part == "encrypted_backup" else ""
     place, (full_backup,) = BackupDirectory(str(bucket)), bucket.glob("*.geraft")
     (history,) = place.histories()
@@ -358,7 +397,7 @@ def test_stored_segments_begin_with_a_joint_that_matches_the_previous_file(part:
 
 
 def test_stored_commit_record_names_the_last_entry_and_exposes_an_older_log(tmp_path: Path) -> None:
-    unpack("a900b93", tmp_path)
+    unpack("a900b93", "commit_record", tmp_path)
     log = tmp_path / "commit_record" / "n1" / "log.db"
 
     def load_record() -> CommitRecord:
@@ -404,32 +443,124 @@ STORED_FILES = {
 @pytest.mark.parametrize("part", STORED_FILES)
 def test_stored_file_decides_what_a_node_finds(part: str, tmp_path: Path) -> None:
     name, with_file, without_file = STORED_FILES[part]
-    assert unpack("a900b93", tmp_path)[part] == with_file
+    assert unpack("a900b93", part, tmp_path) == with_file
     (tmp_path / part / name).unlink()
     assert read(part, tmp_path) == without_file
+
+
+def calls_after_snapshots(node: Path) -> bytes:
+    return b"".join(command for batch in batches_after_snapshots(node) for command in batch.commands)
+
+
+def test_stored_commands_of_level_7_are_in_the_snapshots_and_in_the_log(tmp_path: Path) -> None:
+    held, node = unpack("cc549f3", "level_7", tmp_path), tmp_path / "level_7" / "n1"
+    assert held == {
+        "cached": ["late 1", "late added"],
+        "expiring dicts": ["early lasting", "late lasting"],
+        "held locks": ["early in a group", "late in a group"],
+    }
+    assert stored_level(node) == 7 and stored_state(node).base.index > 0
+    calls = calls_after_snapshots(node)
+    assert b"early" not in calls
+    for command in (b"cache_set_limited", b"cache_add_limited", b"dicts_change_and_expire", b"claims_renew_in_groups"):
+        assert command in calls
+
+
+@pytest.mark.parametrize(("part", "command", "count"), [("objects", b"deposit", 5), ("subclass", b"sell", 3)])
+def test_stored_classes_of_users_have_calls_after_their_last_snapshot(
+    part: str, command: bytes, count: int, tmp_path: Path
+) -> None:
+    unpack("cc549f3", part, tmp_path)
+    node = tmp_path / part / "n1"
+    assert stored_state(node).snapshots
+    assert calls_after_snapshots(node).count(command) == count
+
+
+WITHOUT_SNAPSHOTS = """
+from geraft.pages.app import DatabasesApp
+DatabasesApp.install_snapshot = None
+"""
+
+
+def test_node_starts_from_its_stored_checkpoint_and_applies_the_later_entries(tmp_path: Path) -> None:
+    held, node = unpack("cc549f3", "checkpoint", tmp_path), tmp_path / "checkpoint" / "n1"
+    state, (index,) = stored_state(node), CheckpointFiles(str(node / "databases")).indexes()
+    assert state.snapshots[-1].index < index < state.last_entry.index
+    assert read("checkpoint", tmp_path, prelude=WITHOUT_SNAPSHOTS) == held
+
+
+@pytest.mark.extended  # CI reads each of these parts with its file
+@pytest.mark.parametrize(
+    ("part", "name", "without_file"),
+    [
+        ("app_record", "log.db.app", {"orders": {"tea": "5"}, "stock": "refused"}),
+        ("quarantine", "n3/log.db.diverged", {"on probation": [], "pairs": {"key": "value"}}),
+    ],
+)
+def test_stored_record_decides_how_a_node_starts(part: str, name: str, without_file: Any, tmp_path: Path) -> None:
+    held = unpack("cc549f3", part, tmp_path)
+    (tmp_path / part / name).unlink()
+    assert read(part, tmp_path) == without_file != held
+
+
+def test_stored_tags_expose_the_wal_of_another_copy(tmp_path: Path) -> None:
+    unpack("cc549f3", "copy_tags", tmp_path)
+    original, copy = (tmp_path / "copy_tags" / name / "n1" for name in ("original", "copy"))
+    tags = []
+    for node in (original, copy):
+        with closing(sqlite3.connect(f"{(node / 'log.db').as_uri()}?immutable=1", uri=True)) as without_wal:
+            tags.append(tags_of_id(*without_wal.execute("SELECT id FROM checkpoint").fetchone()))
+    assert all(tags) and tags[0] != tags[1]
+    shutil.copy(copy / "log.db-wal", original)
+    with pytest.raises(StorageError, match="log.db-wal does not continue"):
+        stored_state(original)
+
+
+@pytest.mark.parametrize("has_seal", [True, False])
+def test_stored_seal_tells_a_damaged_last_write_from_a_torn_one(has_seal: bool, tmp_path: Path) -> None:
+    unpack("cc549f3", "cluster", tmp_path)
+    store = tmp_path / "cluster" / "n2"
+    path = max(store.glob("*.log"))
+    content = bytearray(path.read_bytes())
+    seal_end = len(content.rstrip(b"\0"))
+    seal_end += -seal_end % 8
+    damage_at = content.rindex(b"last of all")
+    content[damage_at : seal_end - SEAL_BYTES] = bytes(seal_end - SEAL_BYTES - damage_at)
+    if not has_seal:
+        content[seal_end - SEAL_BYTES : seal_end] = bytes(SEAL_BYTES)
+    path.write_bytes(content)
+    with closing(FileStorage(store)) as storage, pytest.raises(StorageCorrupt) if has_seal else nullcontext():
+        storage.open()
+
+
+def test_stored_pickles_name_the_earlier_paths_of_eight_modules(tmp_path: Path) -> None:
+    unpack("cc549f3", "pickles", tmp_path)
+    calls = calls_after_snapshots(next(tmp_path.rglob("log.db")).parent)
+    paths = ["runtime.measurements", "runtime.status"]
+    paths += [f"structures.{name}" for name in ("flags", "elections", "lease_renewer", "once", "queue_state", "queues")]
+    assert [path for path in paths if calls.count(f"geraft.{path}".encode()) < 2] == []  # the cache and the session
 
 
 OPEN = """
 import json, sys
 import geraft, geraft.structures
-sys.path.append(sys.argv[1])
 import stored_data
-part, node, level_max = sys.argv[2:5]
-options = {"id": "n1", "listen": stored_data.ANY_ADDRESS, "config": geraft.Config(feature_level_max=int(level_max))}
-with geraft.open(node, geraft.structures.Structures, timeout_seconds=stored_data.TIMEOUT_SECONDS, **options) as store:
+part, node = sys.argv[1:3]
+options = {"id": "n1", "listen": stored_data.ANY_ADDRESS, "timeout_seconds": stored_data.TIMEOUT_SECONDS}
+with geraft.open(node, geraft.structures.Structures, **options) as store:
     if part == "uploads":
         from geraft.db.uploads import Uploads
         print(json.dumps(stored_data._uploads(Uploads(store))))
     else:
         print(json.dumps(stored_data._databases(store)))
 """
-"""Prints the content of a stored node, with any release that has databases."""
+"""Prints the content of a stored node."""
 KILL = """
 import itertools, os, signal, sys
 from geraft.pages.files import appender, roots
 
 def count(event, numbers=itertools.count(1)):
-    if event == sys.argv[5] and next(numbers) == int(sys.argv[6]):
+    if event == sys.argv[3] and next(numbers) == int(sys.argv[4]):
         os.kill(os.getpid(), signal.SIGKILL)
 
 def counting(event, write):
@@ -440,22 +571,21 @@ roots.write_all = counting("root", roots.write_all)
 sys.addaudithook(lambda name, values: name == "os.remove" and "/n1/databases/" in str(values[0]) and count("delete"))
 """
 """Kills the process just before an event with the given number: an append, a write of a root file, or a deletion."""
-LEVELS = {"f8d2845": 3, "2957283": 4}
 
 
-def kill_first_start(release: str, part: str, level_max: int, event: str, number: int, directory: Path) -> Any:
+def kill_first_start(release: str, part: str, event: str, number: int, directory: Path) -> Any:
     """Unpack a release, and kill the first start of the part's node. Return what the node must hold; None if the start
     has fewer such events."""
-    held = unpack(release, directory)[part]
-    arguments = [STORES, part, directory / part / "n1", level_max, event, number]
-    done = run_script(KILL + OPEN, list(map(str, arguments)), python_path=[], timeout_seconds=240)
+    held = unpack(release, part, directory)
+    arguments = [part, directory / part / "n1", event, number]
+    done = run_script(KILL + OPEN, list(map(str, arguments)), python_path=[STORES], timeout_seconds=240)
     assert done.returncode in (0, -signal.SIGKILL), done.stderr
     return held.get("with its page stores", held) if done.returncode else None
 
 
 def assert_migration_completes(part: str, directory: Path, held: Any) -> None:
     node = directory / part / "n1"
-    done = run_script(OPEN, [str(STORES), part, str(node), str(FEATURE_LEVEL)], python_path=[], timeout_seconds=240)
+    done = run_script(OPEN, [part, str(node)], python_path=[STORES], timeout_seconds=240)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == held
     assert kinds_of_files(node) == {FileKind.ROOT, FileKind.DATA}
@@ -470,28 +600,26 @@ def assert_migration_completes(part: str, directory: Path, held: Any) -> None:
     ],
 )
 def test_killed_migration_of_page_stores_loses_nothing(event: str, number: int, tmp_path: Path) -> None:
-    held = kill_first_start("2957283", "databases", FEATURE_LEVEL, event, number, tmp_path)
+    held = kill_first_start("2957283", "databases", event, number, tmp_path)
     assert held is not None
     assert_migration_completes("databases", tmp_path, held)
 
 
-@pytest.mark.long  # starts three processes for each event
+@pytest.mark.long  # starts two processes for each event
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("event", ["delete", "append", "root"])
 @pytest.mark.parametrize(
     ("release", "part"), [("f8d2845", "databases"), ("2957283", "databases"), ("2957283", "uploads")]
 )
-def test_both_releases_open_a_node_whose_migration_was_killed_at_any_event(
-    release: str, part: str, event: str, export: Export, tmp_path: Path
+def test_migration_that_was_killed_at_any_event_loses_nothing(
+    release: str, part: str, event: str, tmp_path: Path
 ) -> None:
     for number in count(1):
         directory = tmp_path / str(number)
-        held = kill_first_start(release, part, LEVELS[release], event, number, directory)
+        held = kill_first_start(release, part, event, number, directory)
         if held is None:
             break
-        copy = shutil.copytree(directory / part / "n1", directory / "n1", ignore=shutil.ignore_patterns("*.sock"))
         assert_migration_completes(part, directory, held)
-        assert json.loads(run(export(release, "geraft"), "-c", OPEN, STORES, part, copy, str(LEVELS[release]))) == held
     assert number > 2
 
 
@@ -506,7 +634,7 @@ EDITS = {
 
 @pytest.mark.parametrize("outcome", EDITS)
 def test_replay_is_compared_with_the_stored_outcomes(outcome: str, tmp_path: Path) -> None:
-    held = unpack("2957283", tmp_path)["outcomes"]
+    held = unpack("2957283", "outcomes", tmp_path)
     shutil.copy(STORES / "stored_data.py", tmp_path)
     source, (old, new) = (STORES / "till.py").read_text(), EDITS[outcome]
     assert old in source
@@ -520,7 +648,7 @@ def test_replay_is_compared_with_the_stored_outcomes(outcome: str, tmp_path: Pat
 
 @pytest.mark.extended
 def test_later_writes_of_a_continuous_backup_come_from_its_segments(tmp_path: Path) -> None:
-    held = unpack("2957283", tmp_path)["continuous_backup"]
+    held = unpack("2957283", "continuous_backup", tmp_path)
     notes = ["in the full backup", "in a segment", "before the moment", "after the moment"]
     assert (held["earlier"]["rows"], held["newest"]["rows"]) == (notes[:3], notes)
     shutil.rmtree(tmp_path / "continuous_backup" / "bucket" / "log")

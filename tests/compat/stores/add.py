@@ -41,7 +41,7 @@ def main() -> None:
         files = subprocess.run(["git", "archive", commit], cwd=HERE.parents[2], check=True, capture_output=True)
         subprocess.run(["tar", "-x"], cwd=source, input=files.stdout, check=True)
         # A node stores the path of its class, which must not be ours.
-        for script in ("stored_data.py", "bank.py", "till.py", "shop.py", "depot.py"):
+        for script in ("stored_data.py", "bank.py", "till.py", "shop.py", "depot.py", "stall.py"):
             shutil.copy(HERE / script, made)
         path = os.pathsep.join(map(str, [source, *source.glob("plugins/*")]))
         held, failed = {}, []

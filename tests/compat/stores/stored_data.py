@@ -56,6 +56,16 @@ def pairs_of(node: RaftNode, consistency: str = "linearizable") -> dict[str, str
     return {key: value.decode("latin-1") for key, value in dict(decode_pairs(encoded)).items()}
 
 
+def _restore(backup: Path, options: list[str]) -> None:
+    """Run `geraft restore` in this process, because a new one costs more than the restore."""
+    from click.testing import CliRunner
+
+    from geraft.cli import main
+
+    done = CliRunner().invoke(main, ["restore", str(backup), *options], catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+
+
 # A cluster with one kind of store for each member, whose members changed, and a backup of it --------------------------
 
 STORES: dict[str, Any] = {"n1": SqliteStorage, "n2": FileStorage, "n3": SqliteStorage, "n4": RocksdbStorage}
@@ -134,7 +144,7 @@ def read_cluster(directory: Path, held: Held) -> Held:
         }
     restored = directory / f"restored {time.time_ns()}"
     options = ["--id", "r1", "--data-dir", str(restored), "--bootstrap", f"r1={address(9)}"]
-    subprocess.run([sys.executable, "-m", "geraft", "restore", str(directory / "backup"), *options], check=True)
+    _restore(directory / "backup", options)
     (log,) = (path for path in restored.iterdir() if path.name in ("log", "log.db"))
     app = to_raft_app(KeyValueApp(), FileRepository(str(restored / "snapshots")))
     with RaftNode(app, SqliteStorage(str(log)), id="r1", listen=ANY_ADDRESS) as node:
@@ -409,7 +419,7 @@ def read_databases(directory: Path, held: Held) -> Held:
     shutil.copytree(directory / "n1", rebuilt, ignore=shutil.ignore_patterns("databases", "*.sock"))
     options = ["--id", "n1", "--data-dir", str(restored), "--bootstrap", f"n1={address(9)}"]
     options += ["--app", "geraft.structures:Structures"]
-    subprocess.run([sys.executable, "-m", "geraft", "restore", str(directory / "backup"), *options], check=True)
+    _restore(directory / "backup", options)
     found = {}
     for how, path in (
         ("with its page stores", directory / "n1"),
@@ -610,7 +620,7 @@ def read_continuous_backup(directory: Path, held: Held, *key_option: str) -> Hel
         restored = directory / f"restored {time.time_ns()}"
         options = ["--id", "n1", "--data-dir", str(restored), "--bootstrap", f"n1={address(9)}"]
         options += ["--app", "geraft.structures:Structures", *time_option, *key_option]
-        subprocess.run([sys.executable, "-m", "geraft", "restore", str(directory / "bucket"), *options], check=True)
+        _restore(directory / "bucket", options)
         with geraft.open(restored, Structures, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as store:
             found[name] = _notes(store)
     return found
@@ -1110,12 +1120,307 @@ def read_backup_settings(directory: Path, held: Held) -> Held:
     return {"key_file": backup.key_file, "keep_days": backup.keep_days}
 
 
+# The commands of feature level 7, in snapshots and in the log ---------------------------------------------------------
+
+PHASES = ("early", "late")
+"""The early commands are only in the snapshots, and the late ones only in the log."""
+
+
+def _use_level_7(store: Any, phase: str) -> None:
+    store.cache("limited", bytes_max=10_000).set_many({f"{phase} {number}": bytes(4100) for number in range(2)})
+    store.cache("limited", bytes_max=10_000).add(f"{phase} added", bytes(4100))
+    for name, seconds in ((f"{phase} brief", 0.5), (f"{phase} lasting", 10_000_000)):
+        store.dicts_change_and_expire([], [(name, "key", ["value"], 0)], [(name, [], seconds)])
+    for name in (f"{phase} alone", f"{phase} in a group"):
+        store.claim("lock", name, b"claim", 0.5)
+    store.claims_renew_in_groups([], [(phase.encode(), 10_000_000, 1, 0, [(f"{phase} in a group", [b"claim"])], [])])
+
+
+def _effects_of_level_7(store: Any) -> Held:
+    dicts = [f"{phase} {kind}" for phase in PHASES for kind in ("brief", "lasting")]
+    locks = [f"{phase} {kind}" for phase in PHASES for kind in ("alone", "in a group")]
+    keys = [f"{phase} {key}" for phase in PHASES for key in (0, 1, "added")]
+    return {
+        "cached": sorted(store.cache("limited").get_many(keys)),
+        "expiring dicts": [name for name in dicts if store.dict(name) and store.dict(name).ttl_seconds("key")],
+        "held locks": [name for name in locks if store.lock(name).locked()],
+    }
+
+
+def write_level_7(directory: Path) -> Held:
+    import geraft.structures.coordination.lease_groups  # a release without level 7 ends here
+    from geraft.structures import Structures
+
+    config = Config(trailing_entries=1)
+    store = geraft.open(directory / "n1", Structures, id="n1", members={"n1": address(0)}, config=config)
+    _use_level_7(store, "early")
+    _cut_log(store.node, store.counter("snapshots").add)
+    _use_level_7(store, "late")
+    wait_until(lambda: not store.lock("late alone").locked())
+    return _effects_of_level_7(store)
+
+
+def read_level_7(directory: Path, held: Held) -> Held:
+    from geraft.structures import Structures
+
+    with _open(directory, Structures) as store:
+        return _effects_of_level_7(store)
+
+
+def _open(directory: Path, kind: type) -> Any:
+    import geraft
+
+    return geraft.open(directory / "n1", kind, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS)
+
+
+# A subclass of Structures with calls after its last snapshot ----------------------------------------------------------
+
+
+def _sales(stall: Any) -> Held:
+    return {
+        "served": stall.served(),
+        "stock": stall.dict("stock").copy(),
+        "sales": stall.counter("sales").value,
+        "deliveries": stall.queue("deliveries").qsize(),
+        "receipts": list(stall.cache("receipts").get_many(["ann", "bob", "cem", "dan"])),
+    }
+
+
+def write_subclass(directory: Path) -> Held:
+    import geraft.structures.collections.cache_sizes  # a release without limits in bytes ends here
+
+    # isort: split
+    from stall import Stall
+
+    stall = geraft.open(directory / "n1", Stall, id="n1", members={"n1": address(0)}, config=Config(trailing_entries=1))
+    stall.dict("stock")["tea"] = 5
+    stall.sell("ann", "tea")
+    _cut_log(stall.node, stall.counter("snapshots").add)
+    stall.sell("bob", "tea")
+    with suppress(GeraftError):  # the replay must undo this call too
+        stall.sell("cem", "rice")
+    stall.sell("dan", "tea")
+    return _sales(stall)
+
+
+def read_subclass(directory: Path, held: Held) -> Held:
+    from stall import Stall
+
+    with _open(directory, Stall) as stall:
+        return _sales(stall)
+
+
+# A checkpoint between the snapshot and the end of the log -------------------------------------------------------------
+
+
+def write_checkpoint(directory: Path) -> Held:
+    import geraft.db
+    import geraft.pages.checkpoints  # a release without checkpoints ends here
+    from geraft.structures import Structures
+
+    config = Config(compaction_log_bytes=128 * 1024)
+    store = geraft.open(directory / "n1", Structures, id="n1", members={"n1": address(0)}, config=config)
+    connection = geraft.db.connect(store, isolation_level=None)
+    connection.execute("create table notes (note, filler)")
+
+    def add(note: str, size_kib: int) -> None:
+        store.dict("beside")[note] = size_kib
+        connection.execute("insert into notes values (?, ?)", (note, b"\xff" * size_kib * 1024))
+
+    add("in the snapshot", 600)
+    store.node.take_snapshot()
+    add("in the checkpoint", 200)  # too little for another snapshot
+    index = store.node.status().last_applied
+    checkpoints = FileRepository(str(directory / "n1" / "databases" / "checkpoint"))
+    wait_until(lambda: max(checkpoints.indexes(), default=0) >= index)
+    add("in the log", 0)
+    return _databases(store)
+
+
+def read_checkpoint(directory: Path, held: Held) -> Held:
+    from geraft.structures import Structures
+
+    with _open(directory, Structures) as store:
+        return _databases(store)
+
+
+# The record of an app that declares its name --------------------------------------------------------------------------
+
+
+def _named_node(directory: Path, name: str, **options: Any) -> RaftNode:
+    class NamedApp(KeyValueApp, name=name):
+        pass
+
+    return RaftNode(to_raft_app(NamedApp()), SqliteStorage(str(directory / "log.db")), id="n1", **options)
+
+
+def write_app_record(directory: Path) -> Held:
+    import geraft.storage.app_record  # noqa: F401  # a release without log.db.app ends here
+
+    node = _named_node(directory, "stock", bootstrap={"n1": address(0)}).start()
+    node.apply(put("tea", b"5"), TIMEOUT_SECONDS)
+    return {"orders": "refused", "stock": pairs_of(node)}
+
+
+def read_app_record(directory: Path, held: Held) -> Held:
+    """Return what an app of each name finds."""
+    from geraft.errors import StorageForeign
+
+    found: Held = {}
+    for name in held:
+        try:
+            with _named_node(directory, name, listen=ANY_ADDRESS) as node:
+                found[name] = pairs_of(node)
+        except StorageForeign:
+            found[name] = "refused"
+    return found
+
+
+# A voter in quarantine ------------------------------------------------------------------------------------------------
+
+
+class WrongApp(KeyValueApp):
+    def state_hash(self, entry_index: int, anew: bool) -> bytes:
+        return b"another state"
+
+
+def write_quarantine(directory: Path) -> Held:
+    import geraft.storage.quarantine_record  # noqa: F401  # a release without log.db.diverged ends here
+
+    nodes = []
+    for id in VOTERS:
+        (directory / id).mkdir()
+        app = to_raft_app(WrongApp() if id == "n3" else KeyValueApp())
+        config = Config(state_check_entries=5, leader_priority=int(id != "n3"))
+        storage = SqliteStorage(str(directory / id / "log.db"))
+        nodes.append(RaftNode(app, storage, id=id, bootstrap=VOTERS, config=config).start())
+
+    def is_marked() -> bool:
+        nodes[0].apply(put("key", b"value"), TIMEOUT_SECONDS)
+        return (directory / "n3" / "log.db.diverged").exists()
+
+    nodes[0].wait_for_leader(TIMEOUT_SECONDS)
+    wait_until(is_marked)
+    return {"on probation": ["n3"], "pairs": pairs_of(nodes[0])}
+
+
+def read_quarantine(directory: Path, held: Held) -> Held:
+    """Start n3 without the others, so that no check ends its probation."""
+    from geraft.testing.cluster import free_addresses
+
+    dial = dict(zip(VOTERS.values(), free_addresses(len(VOTERS)), strict=True))
+    on_probation = []
+    for ids in (["n3"], ["n1", "n2"]):
+        with ExitStack() as stack:
+            nodes = [stack.enter_context(_sqlite_node(directory, id, listen=dial[VOTERS[id]], dial=dial)) for id in ids]
+            on_probation += [id for id, node in zip(ids, nodes, strict=True) if node.status().state_error]
+            if len(nodes) > 1:
+                nodes[0].wait_for_leader(TIMEOUT_SECONDS)
+                pairs = pairs_of(nodes[0])
+    return {"on probation": on_probation, "pairs": pairs}
+
+
+# Two copies of a log store that have run separately, and differ in their tags -----------------------------------------
+
+COPIES = ("original", "copy")
+
+
+def write_copy_tags(directory: Path) -> Held:
+    import geraft.storage.copy_tags  # noqa: F401  # a release without tags ends here
+
+    (directory / "original").mkdir()
+    with _sqlite_node(directory / "original", "n1", bootstrap={"n1": address(0)}) as node:
+        node.apply(put("before", b"the copy"), TIMEOUT_SECONDS)
+    shutil.copytree(directory / "original", directory / "copy")
+    held = {}
+    for name in COPIES:
+        with _sqlite_node(directory / name, "n1", listen=ANY_ADDRESS) as node:
+            node.apply(put("in the file of", name.encode()), TIMEOUT_SECONDS)
+        node = _sqlite_node(directory / name, "n1", listen=ANY_ADDRESS).start()
+        node.apply(put("in the WAL of", name.encode()), TIMEOUT_SECONDS)
+        held[name] = pairs_of(node)
+    return held
+
+
+def read_copy_tags(directory: Path, held: Held) -> Held:
+    found = {}
+    for name in COPIES:
+        with _sqlite_node(directory / name, "n1", listen=ANY_ADDRESS) as node:
+            found[name] = pairs_of(node)
+    return found
+
+
+# Pickles of geraft's own classes in the cache and a session of a Django site ------------------------------------------
+
+
+def _django_cache_and_sessions(directory: Path) -> tuple[Any, Any]:
+    import django
+    from django.conf import settings
+
+    settings.configure(
+        INSTALLED_APPS=["geraft_django"],
+        SECRET_KEY=KEY,
+        GERAFT={"DIRECTORY": directory / "n1"},
+        CACHES={"default": {"BACKEND": "geraft_django.cache.GeraftCache"}},
+        SESSION_COOKIE_AGE=100_000_000,
+    )
+    django.setup()
+    from django.core.cache import cache
+    from geraft_django.sessions import SessionStore
+
+    return cache, SessionStore
+
+
+def _records() -> dict[str, Any]:
+    """Return a record of each class that 0.8.0 pickles under an earlier path. Each field holds its own name."""
+    from geraft.runtime.reports import measurements, status
+    from geraft.structures.collections import flags
+    from geraft.structures.coordination import elections, lease_renewer, once
+    from geraft.structures.queueing import queue_state, queues
+
+    records = {}
+    for module in (measurements, status, flags, elections, lease_renewer, once, queue_state, queues):
+        for name, kind in vars(module).items():
+            is_own = isinstance(kind, type) and sys.modules[kind.__module__] is module
+            if is_own and (fields := getattr(kind, "_fields", None) or getattr(kind, "__dataclass_fields__", None)):
+                records[name] = kind(**{field: field for field in fields})
+    return records
+
+
+def _described(record: Any, fields: Iterable[str]) -> Held:
+    return {"class": type(record).__name__, "fields": {field: getattr(record, field, None) for field in fields}}
+
+
+def write_pickles(directory: Path) -> Held:
+    import geraft.storage.app_record  # noqa: F401  # earlier releases pickle the same paths
+
+    cache, session_class = _django_cache_and_sessions(directory)
+    records, session = _records(), session_class()
+    cache.set_many(records, timeout=None)
+    session.update(records)
+    session.save()
+    described = {
+        name: _described(record, getattr(record, "_fields", None) or record.__dataclass_fields__)
+        for name, record in records.items()
+    }
+    return {"session key": session.session_key, "cache": described, "session": described}
+
+
+def read_pickles(directory: Path, held: Held) -> Held:
+    cache, session_class = _django_cache_and_sessions(directory)
+    found = {"session key": held["session key"]}
+    for place, values in (("cache", cache), ("session", session_class(held["session key"]))):
+        found[place] = {name: _described(values.get(name), one["fields"]) for name, one in held[place].items()}
+    return found
+
+
 PARTS = (
     *("cluster", "groups", "structures", "sql", "objects", "databases", "models"),
     *("outcomes", "uploads", "continuous_backup", "encrypted_backup", "three_voters"),
     *("variables", "caches", "learner", "own_class"),
     *("declared_variables", "declared_from_start", "commit_record", "spared_snapshots"),
     *("deferred_vote", "superseded_voter", "addresses", "backup_settings"),
+    *("level_7", "subclass", "checkpoint", "app_record", "quarantine", "copy_tags", "pickles"),
 )
 
 
