@@ -93,6 +93,7 @@ def queries_of(log: Writer) -> list[bytes]:
                     read(pack_statements([Statement(f'SELECT * FROM "{name}"')]))
         else:
             type("Calls", (StructureCalls,), {"kind": CLASSES[log.app]}).read_state(SimpleNamespace(process_read=read))
+            queries.append(log.packed("cache_page", "lasting pages", 0, 0))
             queries += [encode_request(Kind.QUERY, status.name) for status in replica.app.database_statuses()]
     return queries
 

@@ -183,9 +183,8 @@ def structures(log: Writer) -> None:
     for wrong in (("queue_put", "wrong queue", "ab"), ("set_add", "s", "ab")):
         log.call(*wrong)
         log.write(pack_batch([log.packed(*wrong)]))
-    change = ("changed", "key", [log.next_index], 0)
-    log.call("dicts_change", [], [change, ("", "key", [1], 0)])
-    log.call("change_and_put", [], [change], [("", ["message"], 0, 0)])
+    log.call("dicts_change", [], [("changed", "key", [log.next_index], 0), ("", "key", [1], 0)])
+    log.call("change_and_put", [], [("changed", "key", [log.next_index], 0)], [("", ["message"], 0, 0)])
     log.call("list_insert", "unordered", [2.0, math.nan, 1.0])
     log.call("list_sort", "unordered")
     if log.has_large_calls:
@@ -195,6 +194,8 @@ def structures(log: Writer) -> None:
 
     for value in (1, 2):
         log.call("cache_set", "pages", {"brief": value, "deleted": value}, 60.0)
+    log.call("cache_set", "lasting pages", {"overwritten": 1})
+    log.call("cache_set", "lasting pages", {"overwritten": 2})
     log.call("cache_delete", "pages", ["deleted"])
     if log.level >= 6:
         log.call("cache_fill", "pages", [("deleted", "outdated", 0, 0), ("new", "filled", 0, 0)], 0, 3)
@@ -299,6 +300,7 @@ SQL_CALLS = (
 
 
 def sql(log: Writer) -> None:
+    log.check(full=True)  # the node commits, so that its internal table has rows
     for call in SQL_CALLS:
         log.sql(*re.split(r"; (?!END)", call))
     if log.level >= 2:  # the leader has run out of time
