@@ -41,7 +41,7 @@ class ClusterSample:
     faults: Sequence[Fault] = ()
 
 
-LEVELS = ("release", "log_version", "feature_level", "feature_level_supported", "feature_level_allowed")
+LEVELS = ("release", "feature_level", "feature_level_supported", "feature_level_allowed")
 """Fields that describe_cluster_level reads."""
 
 

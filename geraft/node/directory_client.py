@@ -140,7 +140,6 @@ class _StoreClient(Client):
     def _make_route(self) -> RemoteRoute:
         route = super()._make_route()
         if self._storage is not None:
-            dialer = route.gateway.dialer
-            dialer.beside = dialer.grpc_beside = partial(_socket_for, self._storage)
+            route.gateway.dialer.beside = partial(_socket_for, self._storage)
             route.explain = partial(_raise_cause, self._storage)
         return route

@@ -138,14 +138,9 @@ class LoopView:
         return self._transport.command_bytes_max
 
     @property
-    def feature_level(self) -> int:
-        """The level at which an entry that is appended now will be applied."""
-        return self._levels.level
-
-    @property
-    def has_raised_level(self) -> bool:
-        """Whether this leader has raised the feature level in its term."""
-        return self._levels.raised_index > 0
+    def has_founded(self) -> bool:
+        """Whether this leader has begun its term with a log that held no writes."""
+        return self._levels.has_founded
 
 
 class ApplierView(Protocol):

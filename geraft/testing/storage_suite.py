@@ -667,11 +667,7 @@ class StorageSuite:
             store.fill()
             identity = IDENTITY._replace(cluster_id="other", store_id="store-9")
             batches = sample_batches(3, store.last_entry.index + 1)
-            try:
-                store.recover(identity, Ballot(3, "n1", 0.7), batches)
-            except StorageError:  # the recover() of the first release takes only one batch
-                for batch in batches:
-                    store.recover(identity, Ballot(3, "n1", 0.7), [batch])
+            store.recover(identity, Ballot(3, "n1", 0.7), batches)
             store.check()
 
     # Everything at once ----------------------------------------------------------------------------------------------

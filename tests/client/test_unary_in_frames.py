@@ -118,7 +118,7 @@ def test_roles_are_those_of_grpc(tmp_path: Path, over_socket: bool) -> None:
         node.transport.listen_unix(path)
         with Client(node.address, tls=certificates.client("read")) as reader, Client(node.address) as stranger:
             for client in (reader, stranger) if over_socket else ():
-                client._gateway.dialer.beside = client._gateway.dialer.grpc_beside = lambda address: path
+                client._gateway.dialer.beside = lambda address: path
             assert ask(reader) == node.status()
             for method in node.transport.handlers.unary_methods():
                 if RPC_ROLES[f"/geraft.Raft/{method}"] > SecurityRole.READ:

@@ -168,7 +168,7 @@ def test_new_cluster_does_not_wait_for_the_third_founder(third: list[MemberSuppo
     bench = Bench()
     bench.hear(new("n2"), *third)
     bench.levels.start_leadership()
-    assert bench.proposed == [8]
+    assert bench.proposed == [8] and bench.levels.has_founded
 
 
 @pytest.mark.parametrize(
@@ -228,6 +228,7 @@ def test_rule_18_leader_raises_an_old_log_to_level_7_at_once_without_the_absent_
     bench.levels.start_leadership()
     assert (bench.proposed, bench.levels.level, bench.levels.raised_index) == ([7], 7, 50)
     assert bench.births == [], "an entry that is not applied yet may have another identity"
+    assert not bench.levels.has_founded, "the writers of an earlier leader may still hold leases"
 
 
 def test_rule_18_refused_entry_for_level_7_is_proposed_again_before_the_next_writes() -> None:

@@ -139,7 +139,7 @@ class WriteLeaseHandler:
             # Peers learn of a leader at its election, even if its first commit has to wait for read leases.
             # A lone node may have replayed a long log before its writers could reach it.
             self._leads_since = elected_at if raft.has_peers() else self._clock()
-        if self._loop.has_raised_level:  # as in a new cluster, whose first writer should not wait
+        if self._loop.has_founded:  # no earlier leader has granted a lease
             return True
         seconds = COLLECT_PART * raft.election_timeout_seconds if raft.has_peers() else LONE_COLLECT_SECONDS
         return self._clock() >= self._leads_since + seconds

@@ -71,6 +71,7 @@ class FeatureLevels:
         self._index_call: RemoteCall | None = None  # asks the leader up to which entry the cluster has committed
         self._ask_at_seconds = math.inf
         self._appended = 0, 0, 0  # term, index and level of the last level entry that this node appended
+        self._founded_term = 0
         self.excluded: Mapping[str, str] = MappingProxyType({})
         """Members that get no entries, each with the reason and the remedy. Any thread."""
         self.became_leader = False
@@ -96,6 +97,11 @@ class FeatureLevels:
         """
         term, index, _ = self._appended
         return index if term == self._raft.term else 0
+
+    @property
+    def has_founded(self) -> bool:
+        """Whether this leader has begun its term with a log that held no writes."""
+        return self._founded_term == self._raft.term
 
     @property
     def awaits_birth(self) -> bool:
@@ -136,6 +142,7 @@ class FeatureLevels:
                     raise MemberTooOld(explain_held_level(f"{support.sender} has feature_level_max={support.allowed}"))
             is_founding, level = self._holds_no_writes(leader.noop_index), OLDEST_WRITTEN_LEVEL
             if is_founding:
+                self._founded_term = self._raft.term
                 # A rival candidate has sent only requests, which have the level that it supports, but not its setting.
                 levels = [support.allowed or support.level for support in heard]
                 level = max(level, min([self._agreed(leader.elected_by - {self._raft.id}), *levels]))

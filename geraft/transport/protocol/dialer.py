@@ -244,8 +244,6 @@ class Dialer:
         self.beside: Callable[[str], str] | None = None
         """Maps a node's address to the path of its Unix socket, which processes of the same user may use instead.
         Returns "" if the node has no such socket."""
-        self.grpc_beside: Callable[[str], str] | None = None
-        """Like `beside`, for a socket that also serves gRPC and TLS."""
         self._options = channel_options(int(message_bytes_max), keepalive_ms)
 
     @classmethod
@@ -312,9 +310,9 @@ class Dialer:
             to_port = NamedChannel(reached_at, options, partial(channel_to, options=named))
         else:
             to_port = channel_to(reached_at)
-        if self.grpc_beside is None:
+        if self.beside is None:
             return to_port
-        return SocketOrPortChannel(to_port, options, partial(self.grpc_beside, address), channel_to)
+        return SocketOrPortChannel(to_port, options, partial(self.beside, address), channel_to)
 
     def _channel_to(self, target: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
         if self._tls is None:
@@ -357,9 +355,8 @@ class Dialer:
 
         shows_identity: if True, use TLS on a node's Unix socket too, as gRPC does.
         """
-        beside = self.grpc_beside if shows_identity else self.beside
         local = None
-        if beside is not None and (path := beside(address)):
+        if self.beside is not None and (path := self.beside(address)):
             with suppress(OSError):  # the node has just ended, or has no such socket
                 local = connect_unix(path)
         dialled_at = monotonic()
