@@ -87,10 +87,6 @@ class Node:
         assert self.launch(source, *settings).wait(STEP_SECONDS) > 0
         return self.log_path.read_text()
 
-    @property
-    def is_running(self) -> bool:
-        return self._process is not None and self._process.poll() is None
-
     def stop(self) -> None:
         """Stop it, which transfers leadership."""
         if self._process is not None and self._process.poll() is None:

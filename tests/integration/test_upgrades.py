@@ -9,10 +9,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from rolling_upgrades import IDS, ROOT, Upgrade, export
+from rolling_upgrades import IDS, ROOT, STEP_SECONDS, Upgrade, export
 from site_upgrades import Site
 
 from geraft import __version__
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.testing.cluster import wait_until
 
 pytestmark = [
     pytest.mark.slow,  # two releases, each node is restarted
@@ -21,6 +23,8 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("git") or not (ROOT / ".git").exists(), reason="needs the history"),
 ]
 HOLD_6, HOLD_7 = "feature_level_max=6", "feature_level_max=7"
+STOP_ALL, LIFT_HOLD = "stop the whole cluster", "feature_level_max"
+"""Words of the two upgrade steps that nodes name in their logs."""
 
 
 def sources_of(release: str, factory: pytest.TempPathFactory) -> Path:
@@ -77,3 +81,113 @@ def test_site_is_upgraded_and_downgraded_without_a_failed_request(release_080: P
                     code = site.post(id, "code")
                     assert code["node"] == release
                     assert all(Path(file).is_relative_to(source) for file in code["files"])
+
+
+# Releases before 0.8.0
+
+
+def start_and_write(upgrade: Upgrade, source: Path, *settings: str) -> None:
+    """Start a new cluster, and let a client of its release write."""
+    upgrade.start(source, *settings)
+    upgrade.start_writers(source, ["once"])
+    upgrade.wait_for_writes()
+
+
+def wait_until_logged(upgrade: Upgrade, id: str, text: str) -> None:
+    wait_until(f"{id} logs {text!r}", lambda: text in upgrade.nodes[id].log_path.read_text(), STEP_SECONDS)
+
+
+def test_rule_18_killed_cluster_of_070_starts_without_a_member_and_refuses_it_until_its_upgrade(
+    upgrade: Upgrade, release_070: Path
+) -> None:
+    start_and_write(upgrade, release_070)
+    upgrade.end_writers()
+    upgrade.compare("the writes of 0.7.0")
+    stored, last_index = upgrade.commands_of("n3"), upgrade.status("n3").last_log_index
+    for node in upgrade.nodes.values():
+        node.kill()
+
+    upgrade.start(ROOT, ids=["n1", "n2"])
+    upgrade.start_writers(ROOT, ["once"])
+    upgrade.wait_for_writes()
+    assert min(upgrade.status(id).feature_level for id in ("n1", "n2")) == 7
+
+    upgrade.nodes["n3"].start(release_070)
+    for id in ("n3", upgrade.client.wait_for_leader(STEP_SECONDS)):
+        wait_until_logged(upgrade, id, STOP_ALL)
+    upgrade.wait_for_writes()
+    assert upgrade.status("n3").last_log_index == last_index
+
+    upgrade.replace("n3", ROOT)
+    upgrade.finish()
+    assert upgrade.commands_of("n3")[: len(stored)] == stored
+
+
+def test_rule_18_upgraded_node_takes_no_part_in_a_cluster_of_070(upgrade: Upgrade, release_070: Path) -> None:
+    start_and_write(upgrade, release_070)
+    upgrade.lead("n1")
+    upgrade.nodes["n3"].stop()
+    upgrade.wait_for_writes()
+    before = upgrade.status("n1")
+
+    upgrade.nodes["n3"].start(ROOT)
+    for id in ("n1", "n3"):
+        wait_until_logged(upgrade, id, STOP_ALL)
+    upgrade.wait_for_writes()
+    after = upgrade.status("n1")
+    assert (after.leader_id, after.term, after.feature_level) == ("n1", before.term, 6)
+    assert upgrade.status("n3").last_log_index < before.last_log_index
+
+    upgrade.end_writers()
+    for node in upgrade.nodes.values():
+        node.stop()
+    upgrade.start(ROOT)
+    upgrade.finish()
+    upgrade.wait_for_level(FEATURE_LEVEL)
+
+
+# Clusters of 0.8.0 below level 7
+
+
+def lift_hold(upgrade: Upgrade, *ids: str) -> None:
+    for id in ids:
+        upgrade.client.tune_config({"feature_level_max": 0}, upgrade.members[id])
+
+
+def test_node_that_holds_level_6_does_not_start(upgrade: Upgrade) -> None:
+    assert LIFT_HOLD in upgrade.nodes["n1"].failure(ROOT, HOLD_6)
+
+
+def test_upgraded_node_stops_until_its_cluster_is_no_longer_held_at_level_6(
+    upgrade: Upgrade, release_080: Path
+) -> None:
+    """Only n1 holds the level, first as the leader and then as a follower."""
+    start_and_write(upgrade, release_080, HOLD_6)
+    lift_hold(upgrade, "n2")
+    upgrade.nodes["n3"].stop()
+    for leader in ("n1", "n2"):
+        upgrade.lead(leader)
+        assert LIFT_HOLD in upgrade.nodes["n3"].failure(ROOT)
+        upgrade.wait_for_writes()
+        assert [upgrade.status(id).feature_level for id in ("n1", "n2")] == [6, 6]
+
+    lift_hold(upgrade, "n1")
+    upgrade.replace("n3", ROOT)
+    upgrade.wait_for_level(7)
+    upgrade.finish()
+
+
+def test_cluster_that_left_level_6_within_its_term_is_upgraded_without_a_stop(
+    upgrade: Upgrade, release_080: Path
+) -> None:
+    start_and_write(upgrade, release_080, HOLD_6)
+    upgrade.lead("n3")
+    upgrade.wait_for_writes()
+    held = upgrade.status("n3")
+    lift_hold(upgrade, *IDS)
+    upgrade.wait_for_level(7)
+    upgrade.replace("n1", ROOT)
+    assert (held.feature_level, held.term) == (6, upgrade.status("n1").term)
+    upgrade.replace("n2", ROOT)
+    upgrade.replace("n3", ROOT)
+    upgrade.finish()
