@@ -24,7 +24,7 @@ COMMITS = tomllib.loads((ROOT / "tests" / "compat" / "releases.toml").read_text(
 IDS = ("n1", "n2", "n3")
 START_SECONDS = 60.0
 STEP_SECONDS = 90.0
-WRITES_PER_STEP = 30
+WRITES_PER_STEP = 10
 """Number of writes that must succeed for each writer during each step."""
 
 

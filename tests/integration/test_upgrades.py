@@ -15,6 +15,7 @@ from site_upgrades import Site
 from geraft import __version__
 from geraft.common.versions import FEATURE_LEVEL
 from geraft.testing.cluster import wait_until
+from geraft.testing.patience import patient_except, using_limits
 
 pytestmark = [
     pytest.mark.slow,  # two releases, each node is restarted
@@ -23,7 +24,7 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("git") or not (ROOT / ".git").exists(), reason="needs the history"),
 ]
 HOLD_6, HOLD_7 = "feature_level_max=6", "feature_level_max=7"
-STOP_ALL, LIFT_HOLD = "stop the whole cluster", "feature_level_max"
+STOP_ALL, LIFT_HOLD = "stop the whole cluster, install", "remove feature_level_max"
 """Words of the two upgrade steps that nodes name in their logs."""
 
 
@@ -167,7 +168,8 @@ def test_upgraded_node_stops_until_its_cluster_is_no_longer_held_at_level_6(
     upgrade.nodes["n3"].stop()
     for leader in ("n1", "n2"):
         upgrade.lead(leader)
-        assert LIFT_HOLD in upgrade.nodes["n3"].failure(ROOT)
+        with using_limits(patient_except(member_level_seconds=0.1)):
+            assert LIFT_HOLD in upgrade.nodes["n3"].failure(ROOT)
         upgrade.wait_for_writes()
         assert [upgrade.status(id).feature_level for id in ("n1", "n2")] == [6, 6]
 
@@ -177,6 +179,7 @@ def test_upgraded_node_stops_until_its_cluster_is_no_longer_held_at_level_6(
     upgrade.finish()
 
 
+@pytest.mark.real_limits(member_level_seconds=0.0)  # a restarted follower checks the level while it replays its log
 def test_cluster_that_left_level_6_within_its_term_is_upgraded_without_a_stop(
     upgrade: Upgrade, release_080: Path
 ) -> None:

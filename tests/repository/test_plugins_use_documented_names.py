@@ -51,7 +51,7 @@ def is_of_geraft(name: str) -> bool:
 def documented_members(path: str, description: str) -> Iterator[str]:
     """Yield the members that the reference shows for a class. As in mypy, their names begin with its real module."""
     kind = pkgutil.resolve_name(":".join(path.rsplit(".", 1)))
-    module = sys.modules[kind.__module__].__name__  # the __module__ of a moved class is its earlier path
+    module = kind.__module__
     members = [
         *re.findall(r"^(?:#### `\w+\.|- \*\*`)(\w+)`", description, re.MULTILINE),  # methods and attributes
         *re.findall(r"\[`(\w+)`\]\(#\w+\)", description),  # links to methods that another class shares

@@ -29,7 +29,7 @@ def main() -> None:
             except GeraftError as error:
                 outcome = f"unknown: {type(error).__name__}: {error}"
             print(number, " ".join(outcome.split()), flush=True)
-            time.sleep(0.003)
+            time.sleep(0.01)  # leaves processor time for the starts of nodes
 
 
 main()
