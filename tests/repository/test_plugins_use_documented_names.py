@@ -10,7 +10,6 @@ import ast
 import os
 import pkgutil
 import re
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
