@@ -148,6 +148,7 @@ class MemoryCluster(Generic[Object]):
             fetch_size_bytes=0,
             explanation="leads, in memory" if leads else str(self.unreachable),
             apply_error="",
+            not_ready_reason="" if leads else f"no leader: {self.unreachable}",
             peers=(),
             feature_level=self._feature_level,
             feature_level_supported=FEATURE_LEVEL,
