@@ -512,7 +512,7 @@ def test_stored_tags_expose_the_wal_of_another_copy(tmp_path: Path) -> None:
             tags.append(tags_of_id(*without_wal.execute("SELECT id FROM checkpoint").fetchone()))
     assert all(tags) and tags[0] != tags[1]
     shutil.copy(copy / "log.db-wal", original)
-    with pytest.raises(StorageError, match="log.db-wal does not continue"):
+    with pytest.raises(StorageError, match="-wal does not continue"):
         stored_state(original)
 
 
