@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import lzma
 import os
+import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -17,7 +18,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgpack
-from replay import CLASSES, HERE, PYTHON, Log, register_generated_types, replay, replica_of
+from replay import CLASSES, HERE, Log, register_generated_types, replay, replica_of
 from scripts import SCRIPTS, Writer
 
 from geraft.core.entries import EntryKind, EntryTime
@@ -111,15 +112,16 @@ def write(name: str) -> dict[str, Log]:
             batches=list(map(encode_batch, log.batches)),
             queries=queries_of(log),
             results=[],
-            python=PYTHON,
         )
         for name, log in writers.items()
     }
 
 
-def evaluate(logs: dict[str, Log]) -> dict[str, Log]:
+def evaluate_input() -> None:
+    """Read logs from stdin, and print them with their results."""
     register_generated_types()
-    return {name: {**log, "results": list(replay(log))} for name, log in logs.items()}
+    logs = msgpack.unpackb(sys.stdin.buffer.read())
+    sys.stdout.buffer.write(msgpack.packb({name: {**log, "results": list(replay(log))} for name, log in logs.items()}))
 
 
 def main() -> None:
@@ -128,7 +130,7 @@ def main() -> None:
         sys.stdout.buffer.write(msgpack.packb(write(*names)))
         return
     if commit == "--evaluate":
-        sys.stdout.buffer.write(msgpack.packb(evaluate(msgpack.unpackb(sys.stdin.buffer.read()))))
+        evaluate_input()
         return
     with tempfile.TemporaryDirectory() as source:
         archive = ["git", "archive", commit, "geraft", "tests/differential"]
@@ -140,7 +142,9 @@ def main() -> None:
             for step in (["--write", name], ["--evaluate"]):
                 command = [sys.executable, __file__, *step]
                 logs = subprocess.run(command, env=environment, input=logs, stdout=subprocess.PIPE, check=True).stdout
-            size_bytes = Path(HERE, f"{name}.msgpack.xz").write_bytes(lzma.compress(logs))
+            versions = [*sys.version_info[:2], *sqlite3.sqlite_version_info[:2]]
+            recording = msgpack.packb({"commit": commit, "versions": versions, "logs": msgpack.unpackb(logs)})
+            size_bytes = Path(HERE, f"{name}.msgpack.xz").write_bytes(lzma.compress(recording))
             print(f"{name}.msgpack.xz: {size_bytes} bytes", flush=True)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import lzma
 import os
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,10 +19,9 @@ from logged_classes import Journal, Market, Tally
 
 from geraft import MemoryStorage, RaftApp, register_type, to_raft_app
 from geraft.core.entries import Ballot, EntryBatch, StateHash
-from geraft.errors import CommandFailed, GeraftError
+from geraft.errors import GeraftError
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
-from geraft.objects.calls import read_answer
 from geraft.replicated.encoding import decode_batch
 from geraft.replicated.sessions import SessionAnswer
 from geraft.runtime.applying.applier import Applier
@@ -38,25 +36,19 @@ KEPT_BYTES_MAX = 400
 """A longer answer is recorded as its digest."""
 MEMORY_DIRECTORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """A directory in memory if there is one, as syncs would take most of the time."""
-PYTHON = list(sys.version_info[:2])
 
 
 class Log(TypedDict):
     """A recorded log.
 
     app: "sql", "kv", or a key of CLASSES. batches: the log as a store holds it. queries: reads of the final state.
-    results: what `replay` has yielded with the recording release. python: the version of Python that has run it.
+    results: what `replay` has yielded with the recording release.
     """
 
     app: str
     batches: list[bytes]
     queries: list[bytes]
     results: list[list[Any]]
-    python: list[int]
-
-
-def load(path: Path) -> dict[str, Log]:
-    return msgpack.unpackb(lzma.decompress(path.read_bytes()))
 
 
 def register_generated_types() -> None:
@@ -152,24 +144,10 @@ def replay(log: Log) -> Iterator[list[Any]]:
         yield ["cluster state", _shortened(replica.applier.cluster_state.encode())]
 
 
-def _is_same_failure(recorded: Any, found: Any) -> bool:
-    """Return whether both answers report the same class of exception. Its message may be one of Python's own."""
-    failures = []
-    for answer in (recorded, found):
-        try:
-            read_answer(answer)
-        except CommandFailed as failure:
-            failures.append((str(failure).partition("(")[0], failure.position))
-        except GeraftError:
-            return False
-    return len(failures) == 2 and failures[0] == failures[1]
-
-
 def first_difference(path: Path) -> str:
     """Describe the first result of the logs in a file that differs from the recorded one; "" if none does."""
-    for name, log in load(path).items():
-        has_other_messages = log["python"] != PYTHON and log["app"] in CLASSES
+    for name, log in msgpack.unpackb(lzma.decompress(path.read_bytes()))["logs"].items():
         for (what, recorded), (_, found) in zip(log["results"], replay(log), strict=True):
-            if found != recorded and not (has_other_messages and _is_same_failure(recorded, found)):
+            if found != recorded:
                 return f"{path.name}, log {name!r}: the {what} is {found!r}, and was recorded as {recorded!r}"
     return ""

@@ -15,7 +15,7 @@ from geraft.objects.values import pack
 from geraft.pages.commands import COMMIT_HEAD, DROPPED, NO_TOKEN, Kind, encode_request
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.encoding import EntryVerdict, encode_session_write, encode_verdict
+from geraft.replicated.encoding import EntryVerdict, encode_level, encode_session_write, encode_verdict
 from geraft.replicated.sessions import (
     SessionLimits,
     close_session_command,
@@ -60,8 +60,8 @@ class Writer:
         self.level = level
         if level == 1:  # it has no entry of its own, and begins with the first session that has a name
             self.session(open_session_command(SessionLimits(), 2**63))
-        elif level:  # the identity counts only from level 3 on
-            self.append(EntryKind.LEVEL, pb.LevelCommand(level=level, identity=f"of level {level}").SerializeToString())
+        elif level:
+            self.append(EntryKind.LEVEL, encode_level(level, f"identity of level {level}"))
 
     def check(self, *, full: bool = False) -> None:
         self.append(EntryKind.NOOP, check=StateCheck(full))
