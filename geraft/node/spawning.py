@@ -179,6 +179,7 @@ def serve(lock_path: str, digest: str, master: GunicornMaster | None = None, may
     gc.disable()
     import geraft.node.local_route  # noqa: F401
     from geraft.node.raft_node import prepare_nodes_for_kill
+    from geraft.security.signed_pickles import MappingUnpickler
 
     gc.freeze()
     gc.enable()
@@ -187,7 +188,8 @@ def serve(lock_path: str, digest: str, master: GunicornMaster | None = None, may
     inherit_lock(lock_path, LOCK_DESCRIPTOR)
     own_launch[lock_path] = digest
     try:
-        while (step := pickle.load(sys.stdin.buffer)) is not None:
+        # A running worker of 0.8.0 names geraft's registered types by their former paths.
+        while (step := MappingUnpickler(sys.stdin.buffer).load()) is not None:
             opened = step()
     except Exception as error:
         logging.exception("the node did not start")

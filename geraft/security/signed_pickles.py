@@ -73,7 +73,9 @@ class SignedPickles:
         return signer.digest()
 
 
-class _Unpickler(pickle.Unpickler):
+class MappingUnpickler(pickle.Unpickler):
+    """An Unpickler that also finds the classes of PICKLED_MODULES."""
+
     def find_class(self, module: str, name: str) -> Any:
         return super().find_class(PICKLED_MODULES.get(module, module), name)
 
@@ -84,7 +86,7 @@ def _unpickle(pickled: bytes) -> Any:
     except ModuleNotFoundError as error:
         if error.name not in PICKLED_MODULES:
             raise
-    return _Unpickler(BytesIO(pickled)).load()
+    return MappingUnpickler(BytesIO(pickled)).load()
 
 
 @lru_cache(maxsize=1024)
