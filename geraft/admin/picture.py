@@ -135,7 +135,7 @@ def _member(
     shown |= {name: node[name] for name in ("role", "term", "leader_id", "explanation", "membership")}
     shown |= {name: node[name] for name in ("last_log_index", "commit_index", "last_applied")}
     shown |= {name: node[name] for name in ("snapshot_index", "snapshot_size_bytes", "log_size_bytes", "process_id")}
-    shown |= {name: node[name] for name in LEVELS if name in node}
+    shown |= {name: node[name] for name in LEVELS}
     shown["disk_free_bytes"] = node["disk_free_bytes"] if node.get("disk_reserve_bytes") else None
     shown["leader_refusal"] = leader_refusal_of(node)
     shown["log_entries"] = node["last_log_index"] - node["log_base_index"]

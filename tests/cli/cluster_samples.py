@@ -6,6 +6,7 @@ from typing import Any
 
 from geraft import Measurements
 from geraft.admin.picture import ClusterSample
+from geraft.common.versions import FEATURE_LEVEL, __version__
 from geraft.runtime.reports.measurements import BOUNDS_SECONDS, Durations
 
 NONE = Durations(counts=(0,) * (len(BOUNDS_SECONDS) + 1), sum_seconds=0.0)
@@ -46,6 +47,8 @@ def node(id: str, role: str = "follower", **others: Any) -> dict[str, Any]:
         **dict.fromkeys(("last_log_index", "commit_index", "last_applied"), 100),
         "id": id,
         "address": f"{id}:7001",
+        "release": __version__,
+        **dict.fromkeys(("feature_level", "feature_level_supported", "feature_level_allowed"), FEATURE_LEVEL),
         "cluster_id": "c",
         "app": "KeyValueApp",
         "role": role,

@@ -20,6 +20,7 @@ from geraft.cli.status import describe_read_leases
 from geraft.cli.status import status as status_command
 from geraft.client import Client
 from geraft.common.time_limits import time_limits
+from geraft.common.versions import FEATURE_LEVEL, __version__
 from geraft.errors import Unreachable
 from geraft.kv import get
 from geraft.testing.cluster import Cluster, wait_until, write_surely
@@ -106,6 +107,8 @@ def test_narrow_monitor_leaves_out_rates_first() -> None:
         "apply_error": "",
         "state_error": "",
         "peers": [],
+        "release": __version__,
+        **dict.fromkeys(("feature_level", "feature_level_supported", "feature_level_allowed"), FEATURE_LEVEL),
     }
 
     def drawn(width: int) -> str:
