@@ -79,6 +79,7 @@ from geraft.storage.sqlite_file import (
 )
 from geraft.storage.sqlite_schema import (
     FORMAT_VERSION,
+    SAME_TABLES_FORMAT,
     UPDATE_STAMP,
     checksum_of,
     last_writes,
@@ -217,6 +218,7 @@ class SqliteStorage(DiskStorage):
         self._last_write = WriteNumber.first()
         self._is_link_due = True
         """Whether the next write is the first one after a start or a checkpoint."""
+        self._format = FORMAT_VERSION
 
     def peek_node_id(self) -> str:
         """Return the id of the log store's node; "" if it has none or can't be read.
@@ -237,9 +239,12 @@ class SqliteStorage(DiskStorage):
     def _load(self) -> StoredState:
         if not os.path.exists(self.path):
             create_store(self.path)
-        if (version := check_header(self.path)) < FORMAT_VERSION:
+        if (version := check_header(self.path)) < SAME_TABLES_FORMAT:
+            self._check(tables=False)
             self._migrate(version)
         self._check()
+        if self._format < FORMAT_VERSION:  # not the header's version, as the WAL may hold a newer one
+            self._migrate(self._format)
         writer = self._connect("rw")
         try:
             writer.execute(f"PRAGMA synchronous = {self._synchronous}")
@@ -264,7 +269,6 @@ class SqliteStorage(DiskStorage):
 
     def _migrate(self, version: int) -> None:
         """Migrate the store to FORMAT_VERSION atomically. The old data stays on disk until the change is durable."""
-        self._check(tables=False)
         with contextlib.closing(self._connect("rw")) as writer:
             writer.execute("PRAGMA synchronous = FULL")
             writer.execute("PRAGMA fullfsync = ON")
@@ -719,7 +723,8 @@ class SqliteStorage(DiskStorage):
     def _inspect(self, reader: sqlite3.Connection) -> StoredState:
         """Check everything that can be checked without reading the whole log, and return the state."""
         (version,) = reader.execute("PRAGMA user_version").fetchone()
-        check_format(self.path, version, FORMAT_VERSION, FORMAT_VERSION)
+        check_format(self.path, version, FORMAT_VERSION, SAME_TABLES_FORMAT)
+        self._format = version
         (meta,) = self._checked(reader, "meta", "format_version, cluster_id, node_id, store_id", rows=1)
         if meta[0] != version:
             raise self._corrupt(f"its two format versions differ ({meta[0]} and {version})")

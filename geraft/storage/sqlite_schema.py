@@ -19,6 +19,8 @@ from geraft.storage.write_numbers import WriteNumber
 
 FORMAT_VERSION: Final = 4
 """The format version that this release writes. A store keeps its version in PRAGMA user_version."""
+SAME_TABLES_FORMAT: Final = 3
+"""The oldest format with the present tables. Such a store is checked in full before its migration."""
 OLDEST_FORMAT: Final = 1
 APPLICATION_ID: Final = 0x67726674
 """PRAGMA application_id of a geraft store: "grft"."""

@@ -30,7 +30,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 from geraft.core.entries import NO_ENTRY, VOTING_DISABLED, Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member, initial_configuration
 from geraft.core.snapshots import Snapshot
-from geraft.errors import BootstrapRefused, CompactionRefused, LogGap, StorageError, StorageFailed, StorageLocked
+from geraft.errors import BootstrapRefused, CompactionRefused, LogGap, StorageFailed, StorageLocked
 from geraft.storage.base import Identity, RaftStorage, StoredState, TermStart
 from geraft.testing.storage_values import (
     assert_same,

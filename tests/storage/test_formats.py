@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sqlite3
 import tarfile
 from contextlib import closing
@@ -17,7 +18,7 @@ from geraft.cli import main
 from geraft.core.entries import Ballot
 from geraft.errors import StorageCorrupt, StorageFormatTooNew
 from geraft.kv import KeyValueApp, commands
-from geraft.storage import rocksdb, segment, sqlite_schema
+from geraft.storage import rocksdb, segment, sqlite, sqlite_schema
 from geraft.storage.formats import check_format
 
 FORMATS = Path(__file__).parent / "formats"
@@ -118,3 +119,44 @@ def test_interrupted_migration_changes_nothing(tmp_path: Path, monkeypatch: pyte
     state = storage.open()
     assert state.ballot == Ballot(2, "n1") and state.last_entry.index >= 9
     storage.close()
+
+
+def killed_store_of_format_3(directory: Path, *, wal_format: int) -> SqliteStorage:
+    """Return a store whose file has format 3, and whose WAL has ten entries. Releases up to 0.8.0 leave such stores."""
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (sqlite, sqlite_schema):
+            patch.setattr(module, "FORMAT_VERSION", 3)
+        storage = unpacked("sqlite-3", directory / "running")
+        last = storage.open().last_entry.index
+        patch.setattr(sqlite, "FORMAT_VERSION", wal_format)
+        storage._writer.execute(
+            "UPDATE meta SET format_version = ?1, checksum = ?2",
+            (wal_format, sqlite_schema.checksum_of(wal_format, *storage._state.identity)),
+        )
+        for index in range(last + 1, last + 11):
+            storage.write(None, [EntryBatch(term=2, first_index=index, kind=EntryKind.COMMAND, commands=(b"x",))])
+        for name in ("log", "log-wal"):
+            shutil.copy(directory / "running" / name, directory / name)
+        storage.close()
+    return SqliteStorage(directory / "log")
+
+
+def test_store_whose_wal_has_the_present_format_is_not_migrated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = killed_store_of_format_3(tmp_path, wal_format=4)
+    monkeypatch.setattr(sqlite, "migrate", lambda _: pytest.fail("migrated"))
+    storage.open()
+    storage.close()
+    assert format_of(storage) == 4
+
+
+@pytest.mark.parametrize("wal_format", [3, 4])
+def test_migration_does_not_hide_a_damaged_wal(tmp_path: Path, wal_format: int) -> None:
+    storage = killed_store_of_format_3(tmp_path, wal_format=wal_format)
+    wal = bytearray((tmp_path / "log-wal").read_bytes())
+    wal[len(wal.rstrip(b"\0")) // 2] ^= 1
+    (tmp_path / "log-wal").write_bytes(wal)
+    with pytest.raises(StorageCorrupt):
+        storage.open()
+    assert (tmp_path / "log-wal").read_bytes() == wal
