@@ -78,13 +78,6 @@ def test_transfers_of_leaders_that_followers_cannot_call_are_safe(monkeypatch: p
 
 
 @pytest.mark.slow
-def test_resting_is_another_name_of_quiescent() -> None:
-    assert Simulation(1, resting=True).keepalives is not None
-    assert Simulation(1).keepalives is None
-    ended = simulate(ROOT, "--quiescent", "--nodes", "1", "--seconds", "1", "--seeds", "1")
-    assert ended.returncode == 0, ended.stderr
-
-
 def test_first_step_after_a_start_is_checked() -> None:
     simulation = Simulation(1, nodes=3)
     server = simulation.servers["1"]

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from geraft import FileRepository, FileStorage, RaftNode, RocksdbStorage, SqliteStorage, to_raft_app
 from geraft.cli import main
-from geraft.core.entries import Ballot
+from geraft.core.entries import Ballot, EntryBatch, EntryKind
 from geraft.errors import StorageCorrupt, StorageFormatTooNew
 from geraft.kv import KeyValueApp, commands
 from geraft.storage import rocksdb, segment, sqlite, sqlite_schema
