@@ -6,6 +6,7 @@ The server under test is "1" of the voters "1", "2" and "3". Messages come from 
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Sequence
 from typing import Any
@@ -17,7 +18,7 @@ from geraft.core.events import Event, Persisted, Tick
 from geraft.core.invariants import check_server
 from geraft.core.log import Log
 from geraft.core.membership import Configuration, Member
-from geraft.core.messages import AppendEntriesReply, RequestVoteReply
+from geraft.core.messages import AppendEntriesReply, Heartbeat, RequestVoteReply
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
@@ -103,6 +104,8 @@ def write(raft: Raft, effects: Sequence[Effect]) -> list[Effect]:
 
 
 def from_peer[E](kind: type[E], sender: str = "2", **fields: Any) -> E:
+    if kind is Heartbeat:
+        fields.setdefault("lease_seconds", math.inf)  # asks for the longest lease
     return kind(sender=sender, sender_store=f"s{sender}", **fields)  # type: ignore[call-arg]
 
 

@@ -198,7 +198,14 @@ def test_rule_14_follower_receives_lost_entries_again() -> None:
     effects = report_lost_data(raft, lacks_acknowledged=True)
     assert raft.leadership.progress["2"].match_index == 0
     assert sent(effects, AppendEntries, "2")
-    rejected = from_peer(AppendEntriesReply, term=3, match_index=0, rejected=EntryId(3, 4), hint=EntryId(2, 2))
+    rejected = from_peer(
+        AppendEntriesReply,
+        term=3,
+        match_index=0,
+        rejected=EntryId(3, 4),
+        hint=EntryId(2, 2),
+        attempt=raft.leadership.progress["2"].attempt,
+    )
     (probe,) = sent(step(raft, rejected), AppendEntries, "2")
     assert probe.prev == EntryId(2, 2)
 

@@ -331,16 +331,6 @@ def test_rejection_leads_to_the_next_probe() -> None:
     assert reject(raft, EntryId(2, 4), EntryId(1, 3)) == [Send(to="2", message=probe)]
 
 
-def test_rejection_without_an_attempt_leads_to_the_next_probe() -> None:
-    """As sent by the first release."""
-    raft = make_leader([2, 2, 2], matched="")
-    reject(raft, EntryId(2, 4), EntryId(1, 3))
-    assert raft.leadership.progress["2"].attempt == 2
-    reply = from_peer(AppendEntriesReply, "2", term=3, match_index=0, rejected=EntryId(1, 1), hint=NO_ENTRY)
-    (message,) = sent(step(raft, reply), AppendEntries)
-    assert message.prev == NO_ENTRY
-
-
 def test_hint_that_matches_our_log_needs_no_further_probe() -> None:
     """Logs with an equal entry are equal before it (3.5), so later entries are sent at once."""
     raft = make_leader([2, 2, 2], matched="")

@@ -6,7 +6,6 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,7 @@ import pytest
 import geraft
 from geraft.client.server_connections import ServerConnection
 from geraft.errors import AccessDenied
-from geraft.kv import KeyValueApp, commands
+from geraft.kv import KeyValueApp
 from geraft.node.directory_client import directory_client
 from geraft.opening import storage_in
 from geraft.security.secret import SecretTls, new_secret
@@ -75,16 +74,4 @@ def test_client_follows_a_replaced_directory_and_uses_the_port_if_the_socket_is_
         with run_node(directory, address):
             assert client.status(address).id == "n1"
             listen_unix(storage_in(directory).socket_path).close()
-            assert client.status(address).id == "n1"
-
-
-@pytest.mark.usefixtures("each_carrier")
-def test_grpc_uses_the_port_if_the_lock_file_is_of_release_0_4(tmp_path: Path) -> None:
-    (address,) = free_addresses(1)
-    with run_node(tmp_path, address) as node, client_of(tmp_path) as client:
-        lock, as_released = Path(node.lock_path), f"{os.getpid()}\n{address}"
-        assert lock.read_text()[:1000].strip() == as_released  # as that release reads it
-        client.apply(commands.put("a", b"1"))  # opens the connection in frames
-        lock.write_text(as_released)
-        with closing(listen_unix(storage_in(tmp_path).socket_path)):  # it serves no gRPC
             assert client.status(address).id == "n1"

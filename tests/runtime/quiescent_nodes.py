@@ -18,6 +18,7 @@ from runtime_parts import Journal
 
 from geraft import MemoryStorage
 from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.effects import Persist, Role
 from geraft.core.entries import Ballot, EntryId
 from geraft.core.events import Event, PeerConnected, PeerDisconnected, Persisted
@@ -122,11 +123,16 @@ class HandParts(NodeComponents):
             label=node.id,
         )
         self.log_writer.queue = self.applier.queue = node.queue
+        self.applier.cluster_state.feature_level = FEATURE_LEVEL  # no applier runs
         node.gate = self.applier.read_gate
         self.readers = node
         self.identity = Identity("cluster", node.id, node.raft.store_id)
         self.raft, self.inbox = node.raft, node.inbox
         self.events.connect(node.inbox, node.raft)
+
+    def connect(self, *arguments: Any, **options: Any) -> None:
+        super().connect(*arguments, **options)
+        self.calls.levels.tick = lambda: None  # without an applier, the leader has no birth to record
 
 
 class Node:
@@ -268,7 +274,7 @@ class Node:
 
     def _out(self, to: str, message: PeerMessage) -> None:
         if isinstance(message, Heartbeat):
-            message = replace(message, lease_seconds=None)
+            message = replace(message, lease_seconds=math.inf)
         self.sent.append((to, message))
         self.world.post(self.id, to, message)
 

@@ -46,7 +46,7 @@ def wait_until_log_is_idle(leader: RaftNode) -> None:
         knows_stores = all(member.store_id for member in leader.cluster_info().members)
         status = leader.status()
         is_applied = status.last_applied == status.last_log_index
-        return knows_stores and is_applied and max(status.feature_level, 1) >= status.feature_level_allowed
+        return knows_stores and is_applied and status.feature_level >= status.feature_level_allowed
 
     wait_until(is_idle)
 

@@ -11,9 +11,9 @@ from geraft import MakeSnapshot, MemoryStorage, RaftNode
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.core.snapshots import Snapshot
-from geraft.replicated.cluster_state import ClusterState, need_higher_level
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
-from geraft.replicated.encoding import EntryVerdict, encode_level, encode_verdict
+from geraft.replicated.encoding import EntryVerdict, encode_verdict
 from geraft.runtime.applying.applier import (
     AppliedStateRequest,
     Applier,
@@ -307,10 +307,3 @@ def test_refused_entries_are_part_of_the_session_table() -> None:
     parts = table.changes()
     assert ClusterState.decode(b"".join(part for part in parts.values() if part)).refused == (5, 9)
     assert ClusterState.decode(table.encode()).refused == (5, 9)
-
-
-def test_members_without_verdicts_get_no_entry_with_one() -> None:
-    verdict = commands(1, encode_verdict(EntryVerdict(1, True)), kind=EntryKind.VERDICT)
-    level = commands(2, encode_level(2), kind=EntryKind.LEVEL)
-    assert [need_higher_level([one], 1) for one in (verdict, level)] == [True, True]
-    assert [need_higher_level([one], 2) for one in (verdict, level)] == [False, False]

@@ -5,6 +5,7 @@ quiescence_mutations.py proves that these tests can fail.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
@@ -664,7 +665,7 @@ def test_quiescent_follower_knows_when_its_granted_lease_ends() -> None:
     world = World()
     world.until_offered()
     follower = world.nodes["2"]
-    follower.take(replace(implied_heartbeat(follower.raft), lease_seconds=None))
+    follower.take(replace(implied_heartbeat(follower.raft), lease_seconds=math.inf))
     assert follower.raft.granted_lease.pending_seconds > 0
     follower.take(world.offer())
     assert follower.quiescence.quiescent and follower.raft.granted_lease.pending_seconds == 0

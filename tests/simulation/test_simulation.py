@@ -78,6 +78,13 @@ def test_transfers_of_leaders_that_followers_cannot_call_are_safe(monkeypatch: p
 
 
 @pytest.mark.slow
+def test_quiescent_nodes_are_simulated_on_request() -> None:
+    assert Simulation(1, quiescent=True).keepalives is not None
+    assert Simulation(1).keepalives is None
+    ended = simulate(ROOT, "--quiescent", "--nodes", "1", "--seconds", "1", "--seeds", "1")
+    assert ended.returncode == 0, ended.stderr
+
+
 def test_first_step_after_a_start_is_checked() -> None:
     simulation = Simulation(1, nodes=3)
     server = simulation.servers["1"]

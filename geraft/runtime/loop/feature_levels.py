@@ -134,6 +134,7 @@ class FeatureLevels:
         does not keep the level low. If the leader has not yet applied the entry that raised the level earlier, the
         new entry has no effect.
         """
+        self.became_leader = False
         leader = self._raft.leadership
         if leader is not None and self.level < OLDEST_WRITTEN_LEVEL:
             heard = [self._members[id] for id in sorted(self._others & self._members.keys())]
@@ -148,11 +149,10 @@ class FeatureLevels:
                 level = max(level, min([self._agreed(leader.elected_by - {self._raft.id}), *levels]))
             birth = replace(self._applied_birth(), identity=self.draw_identity())
             self._raise_to(level, birth.identity)
-            if not self.raised_index:
-                return  # Raft refuses proposals at present, and so also the writes that would follow
-            if is_founding and self.awaits_birth:  # the first identity in the log is known before it is applied
+            if not self.raised_index:  # Raft refuses proposals at present, and so also the writes that would follow
+                self.became_leader = True
+            elif is_founding and self.awaits_birth:  # the first identity in the log is known before it is applied
                 self._driver.step(RecordBirth(birth=birth, index=self.raised_index))
-        self.became_leader = False
 
     def _holds_no_writes(self, noop_index: int) -> bool:
         """Whether the log before this leader's first entry has only configurations and the no-ops of earlier
