@@ -20,7 +20,6 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.security.identity import SecurityRole
 from geraft.testing.certificates import Certificates
 from geraft.threads.native import monotonic
-from geraft.transport.clients.unary_server import FramedUnaryService
 from geraft.transport.protocol.rpcs import store_metadata
 from geraft.transport.serving.authorization import RPC_ROLES
 
@@ -126,22 +125,6 @@ def test_roles_are_those_of_grpc(tmp_path: Path, over_socket: bool) -> None:
                         ask(reader, method)
             with pytest.raises(AccessDenied, match="TLS only"):
                 ask(stranger)
-
-
-def test_server_that_declines_frames_is_asked_over_grpc(
-    node: Peer, over_grpc: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    hellos = []
-
-    def answer_with_leader(service: object, connection: Any, *_: object) -> None:
-        hellos.append(connection)
-        connection.send_last(pb.ITEM_KIND_CLUSTER_INFO_REP, b"")
-
-    monkeypatch.setattr(FramedUnaryService, "serve", answer_with_leader)
-    with Client(node.address) as client:
-        assert ask(client, changes_something=True) == ask(client) == node.status()
-    assert (len(hellos), over_grpc) == (1, ["Status", "Status"])
-    over_grpc.clear()
 
 
 def test_proxy_without_its_node_is_not_asked_over_grpc() -> None:

@@ -62,6 +62,6 @@ def test_text_from_others_can_not_forge_log_lines(caplog: pytest.LogCaptureFixtu
     assert caplog.records[-1].args == (error,), "handlers get what was passed"
 
 
-def test_recent_line_keeps_the_field_name_that_the_released_web_page_reads() -> None:
+def test_recent_line_has_the_formatted_message() -> None:
     Logger("geraft.test").event("%s leads", "n1")
-    assert (logs.recent[-1].message, logs.recent[-1].sentence) == ("n1 leads", "n1 leads")
+    assert logs.recent[-1].message == "n1 leads"

@@ -35,6 +35,7 @@ from page_inputs import apply_page_command, page_commands, page_snapshots, read_
 
 import geraft
 from geraft.calls.requests import INDEX_KINDS, CallKind, SessionWrite
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.core.messages import (
@@ -237,9 +238,14 @@ def message_batch_examples(items: list[tuple[int, bytes]]) -> list[bytes]:
     return [bytes([WHOLE]) + record.SerializeToString(), *(bytes([kind]) + message for kind, message in items)]
 
 
+def member_header() -> pb.Header:
+    ids = {"cluster_id": "cluster", "sender": "n1", "receiver": "n2", "sender_store": "store1"}
+    return pb.Header(**ids, term=3, group="a", feature_level=FEATURE_LEVEL)
+
+
 def request_message_batches() -> list[bytes]:
     who = {"sender": "n1", "sender_store": "store1", "term": 3}
-    header = pb.Header(cluster_id="cluster", sender="n1", receiver="n2", sender_store="store1", term=3, group="a")
+    header = member_header()
     quiescence = pb.QuiesceReq(header=header, last_entry=pb.EntryId(term=2, index=5), number=3)
     items = [
         (pb.ITEM_KIND_APPEND_ENTRY_REQ, AppendEntries(**who, prev=EntryId(0, 0), batches=BATCHES, commit_index=4)),
@@ -253,7 +259,7 @@ def request_message_batches() -> list[bytes]:
 
 def reply_message_batches() -> list[bytes]:
     who = {"sender": "n1", "sender_store": "store1", "term": 3}
-    header = pb.Header(cluster_id="cluster", sender="n1", receiver="n2", sender_store="store1", term=3, group="a")
+    header = member_header()
     quiescence = pb.QuiesceRep(header=header, number=3, quiescent=True)
     refused = pb.NotHeard(group="a", receiver="n1", sentence="no", unknown_group=True)
     items = [
@@ -355,7 +361,7 @@ def take_frames(data: bytes) -> None:
 
 def frame_examples() -> list[bytes]:
     """Return one connection with a hello and all requests, and one for each request."""
-    header = pb.Header(cluster_id="cluster", sender="n1", receiver="n2", sender_store="store1", term=3, group="a")
+    header = member_header()
     begin = PREFACE + frame(pb.ITEM_KIND_HELLO_REQ, pb.HelloReq(header=header).SerializeToString())
     requests = [frame(batch[0], batch[1:]) for batch in request_message_batches() if batch[0] in range(1, 10)]
     requests = [request for request in requests if request[4] != pb.ITEM_KIND_QUIESCE_REQ]

@@ -15,6 +15,7 @@ import grpc
 import pytest
 from transport_harness import CLUSTER, Peer, batch
 
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.entries import EntryId
 from geraft.core.membership import Member, PeerRefusal, initial_configuration
 from geraft.core.messages import AppendEntries, OfferSnapshot, PeerMessage
@@ -112,7 +113,9 @@ def fetcher(holder: Holder) -> Iterator[Peer]:
 
 
 def request(**changes: Any) -> pb.GetSnapshotReq:
-    header = pb.Header(cluster_id=CLUSTER, sender="n2", receiver="n1", sender_store="store-n2", term=3)
+    header = pb.Header(
+        cluster_id=CLUSTER, sender="n2", receiver="n1", sender_store="store-n2", term=3, feature_level=FEATURE_LEVEL
+    )
     fields = {"header": header, "last_entry": pb.EntryId(term=ENTRY.term, index=ENTRY.index)}
     return pb.GetSnapshotReq(**{**fields, **changes})
 
