@@ -32,6 +32,8 @@ def node(id: str, role: str = "follower", refusal: str = "", **changes: Any) -> 
         **dict.fromkeys(("snapshot_index", "snapshot_size_bytes", "log_size_bytes", "process_id", "log_base_index"), 0),
         **dict.fromkeys(("writes_waiting", "reads_waiting", "calls_parked", "answer_seconds"), 0),
         **dict.fromkeys(("last_log_index", "commit_index", "last_applied"), 0),
+        **dict.fromkeys(("feature_level", "feature_level_supported", "feature_level_allowed"), 7),
+        "release": "0.9.0",
         "id": id,
         "address": f"{id}:1",
         "run_id": id,

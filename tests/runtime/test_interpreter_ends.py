@@ -107,7 +107,7 @@ node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, 
 framed = Client(address)
 framed.status(address)
 clients = [Client(address)]
-clients[0]._gateway.connection(address).send_unary = lambda rpc: False  # as with an earlier release
+clients[0]._gateway.connection(address).send_unary = lambda rpc: False  # as with a server without frames
 clients[0].status(address)  # gRPC has a connection, and ends its thread when nothing is under way
 
 def last():
@@ -149,7 +149,7 @@ node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, 
 client = Client(address)
 
 from geraft.client.server_connections import ServerConnection
-ServerConnection.send_unary = lambda *_: False  # over gRPC, as to an earlier release
+ServerConnection.send_unary = lambda *_: False  # over gRPC, as to a server without frames
 
 def last():
     try:

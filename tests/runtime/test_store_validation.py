@@ -101,7 +101,6 @@ CONFLICTS = {
     "founded without this node": (server(members("n1")), stranger()),
     "of as many voters": (server(members("n1")), stranger("n5'", leader_id="")),
     "of this node's learners": (server(members("n1", "n2 n3 n4 n5")), stranger()),
-    "of an earlier release": (server(members("n1")), stranger(listed={}, node_id="", store_id="")),
     "with the same cluster id": (server(members("n1 n2")), stranger(birth=Birth("own", "theirs", 0))),
     "with the same cluster id and no birth": (server(members("n1")), answer(members("n1' n4' n5'", birth=None))),
     "an earlier restore of its backup": (restored(), stranger(birth=Birth("own", "ours", 7))),

@@ -209,14 +209,6 @@ def test_failure_names_the_lost_field() -> None:
     assert "after reopening, entries[0].configuration.birth is None instead of" in str(failure)
 
 
-def test_store_with_the_recover_of_the_first_release_passes() -> None:
-    class Early(MemoryStorage):
-        def recover(self, identity: Identity, ballot: Ballot, batch: Any) -> None:
-            super().recover(identity, ballot, [batch])
-
-    assert failure_of(Early) is None
-
-
 def test_every_type_of_the_interface_is_exported() -> None:
     kinds = {kind for path in paths_in(EntryBatch | StoredState) for kind, _ in path}
     assert [kind for kind in kinds if getattr(geraft.storage, kind.__name__, None) is not kind] == []

@@ -29,7 +29,7 @@ grpc.insecure_channel, grpc.server = map(tell_of, (grpc.insecure_channel, grpc.s
 CLIENT = """
 from geraft import Client
 from geraft.client.server_connections import ServerConnection
-ServerConnection.send_unary = lambda *_: False  # over gRPC, as to an earlier release
+ServerConnection.send_unary = lambda *_: False  # over gRPC, as to a server without frames
 Client("127.0.0.1:1").status("127.0.0.1:1")
 """
 NODE = """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.entries import INDEX_MAX, EntryBatch, EntryKind
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_batch
@@ -31,7 +32,7 @@ class Messages:
             "term": 3,
             "group": self.group,
         }
-        return pb.Header(**{**fields, **changes})
+        return pb.Header(**{**fields, "feature_level": FEATURE_LEVEL, **changes})
 
     def append(self, **changes: Any) -> bytes:
         fields: dict[str, Any] = {
