@@ -1,4 +1,4 @@
-"""Nodes without frames, like those on the gRPC server of a user: gRPC listens on their port, and carries all messages."""
+"""Nodes without frames, as on the gRPC server of a user: gRPC listens on their port, and carries all messages."""
 
 from __future__ import annotations
 
