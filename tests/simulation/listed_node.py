@@ -174,7 +174,7 @@ class Node:
         driver = SimpleNamespace(raft=self.raft, clock=lambda: network.now, step=self.step)
         self._levels = FeatureLevels(
             driver,
-            SimpleNamespace(),
+            SimpleNamespace(forward=lambda leader_id, calls: None),
             cluster_level=lambda: self.applier.cluster_state.feature_level,
             applied_birth=lambda: self.applier.cluster_state.birth_in(self.identity.cluster_id),
             allowed=FEATURE_LEVEL,
