@@ -94,7 +94,7 @@ MUTATIONS = (
         "answer.committed_index <= raft.log.configuration_index",
         "False",
         "the current store of",
-        49,
+        226,
     ),
     Mutation(
         "a member that was away refuses the present leader",

@@ -126,6 +126,7 @@ class Node:
         self.applier = SimpleNamespace(cluster_state=ClusterState(), done_index=0, snapshots_directory="")
         self.app = self.applier
         self.join_state = JoinState()
+        self.raft_signals = SimpleNamespace(begin_conflict=StorageForeign)
         self.events = SimpleNamespace(put=self.step, put_and_wait=self.step)
         self.log_writer = SimpleNamespace(
             run=lambda write, *_: write(), queue=SimpleNamespace(put=lambda write: write())
