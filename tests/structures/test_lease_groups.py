@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from geraft.common.versions import FEATURE_LEVEL
-from geraft.errors import AccessDenied, LeaseLost, NoLeader, OutcomeUnknown
+from geraft.errors import AccessDenied, FeatureLevelTooLow, LeaseLost, NoLeader, OutcomeUnknown
 from geraft.objects.calls import peek_method_names
 from geraft.structures import Structures
 from geraft.structures.coordination import lease_renewer
@@ -118,12 +118,13 @@ def test_renewals_have_the_same_size_for_any_number_of_claims(process: Process, 
     assert all(process.held(leases)) and all(one.holds for one in leases)
 
 
-def test_process_with_an_access_rule_names_each_claim(process: Process) -> None:
+@pytest.mark.parametrize("refusal", [AccessDenied, FeatureLevelTooLow])
+def test_process_that_may_not_renew_groups_names_each_claim(process: Process, refusal: type[Exception]) -> None:
     leases, denied = process.take_group(), []
 
     def deny(command: bytes) -> bytes:
         denied.append(command)
-        raise AccessDenied("the client may not write all keys")
+        raise refusal("the client may not write all keys, or the cluster is held at level 6")
 
     process.cluster.faults[IN_GROUPS] = deny
     process.live(3 * SECONDS)

@@ -18,6 +18,7 @@ from geraft.common.time_limits import time_limits
 from geraft.errors import (
     AccessDenied,
     ConfigError,
+    FeatureLevelTooLow,
     GeraftError,
     LeaseLost,
     NodeForked,
@@ -400,7 +401,7 @@ class LeaseRenewer:
             try:
                 statuses = self._renew_in_groups(self._store_for_attempt(due), claims, by_seconds)
                 return [statuses.get(one[:2]) for one in claims]
-            except AccessDenied:
+            except AccessDenied, FeatureLevelTooLow:  # a holder must never lose its claims to a refusal
                 self._may_use_groups = False
         return self._store_for_attempt(due).claims_renew(claims)
 
