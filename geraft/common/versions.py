@@ -143,9 +143,10 @@ def explain_held_level(cause: str) -> str:
     """Return the message with which a node stops if its cluster is held below OLDEST_WRITTEN_LEVEL."""
     level, release = OLDEST_WRITTEN_LEVEL, FEATURE_LEVELS[OLDEST_WRITTEN_LEVEL].release
     return (
-        f"{cause}, but geraft {__version__} needs feature level {level}: remove feature_level_max from the settings of"
-        f" all members. If they run {release}, also run `geraft config set feature_level_max=0`, and wait until `geraft"
-        f" status` shows level {level}. If a member runs an earlier release, {_UPGRADE_AT_ONCE}"
+        f"{cause}, but geraft {__version__} needs feature level {level}. If the other members run {release}, remove"
+        " feature_level_max from all settings, and from running nodes with `geraft config set feature_level_max=0`."
+        " Then start this node again, and any other member that is down, because the level rises only while all"
+        f" members run. If a member runs an earlier release, {_UPGRADE_AT_ONCE}"
     )
 
 

@@ -251,11 +251,15 @@ def test_rule_18_leader_stops_instead_of_raising_a_level_that_a_member_holds(wri
 
 
 def test_setting_that_came_too_late_to_hold_the_level_stops_no_leader() -> None:
-    bench = Bench(b"x", level=7)
+    bench = Bench(b"x")
+    bench.raft.last_applied = 0  # it has just started, and has no snapshot
     bench.hear(old("n2", allowed=6), old("n3"))
     bench.levels.start_leadership()
+    assert bench.levels.became_leader, "its calls wait for the replay"
+    bench.raft.last_applied, bench.level = 100, 7
+    bench.levels.start_leadership()
     bench.levels.tick()
-    assert bench.proposed == []
+    assert bench.proposed == [] and not bench.levels.became_leader
 
 
 def test_rule_18_follower_stops_if_the_level_is_too_low_at_the_index_of_its_leader() -> None:

@@ -127,8 +127,8 @@ class FeatureLevels:
     # The level of the cluster -----------------------------------------------------------------------------------------
 
     def start_leadership(self) -> None:
-        """Raise the cluster to OLDEST_WRITTEN_LEVEL, or higher if it is being founded. Call this before a new leader's
-        first write. Raises MemberTooOld if the settings of a member forbid that level.
+        """Raise the cluster to OLDEST_WRITTEN_LEVEL, or higher if it is being founded. While became_leader stays true,
+        start no call, and call this again. Raises MemberTooOld if the settings of a member forbid that level.
 
         A new cluster gets the highest level that all voters who elected this leader support. So a founder that is down
         does not keep the level low. If the leader has not yet applied the entry that raised the level earlier, the
@@ -138,9 +138,11 @@ class FeatureLevels:
         leader = self._raft.leadership
         if leader is not None and self.level < OLDEST_WRITTEN_LEVEL:
             heard = [self._members[id] for id in sorted(self._others & self._members.keys())]
-            for support in heard:
-                if 0 < support.allowed < OLDEST_WRITTEN_LEVEL:
-                    raise MemberTooOld(explain_held_level(f"{support.sender} has feature_level_max={support.allowed}"))
+            if held := next((support for support in heard if 0 < support.allowed < OLDEST_WRITTEN_LEVEL), None):
+                if self._raft.last_applied >= leader.noop_index:
+                    raise MemberTooOld(explain_held_level(f"{held.sender} has feature_level_max={held.allowed}"))
+                self.became_leader = True  # the replay may show that the level had risen before it was held
+                return
             is_founding, level = self._holds_no_writes(leader.noop_index), OLDEST_WRITTEN_LEVEL
             if is_founding:
                 self._founded_term = self._raft.term
@@ -149,7 +151,7 @@ class FeatureLevels:
                 level = max(level, min([self._agreed(leader.elected_by - {self._raft.id}), *levels]))
             birth = replace(self._applied_birth(), identity=self.draw_identity())
             self._raise_to(level, birth.identity)
-            if not self.raised_index:  # Raft refuses proposals at present, and so also the writes that would follow
+            if not self.raised_index:  # Raft refuses proposals at present
                 self.became_leader = True
             elif is_founding and self.awaits_birth:  # the first identity in the log is known before it is applied
                 self._driver.step(RecordBirth(birth=birth, index=self.raised_index))
