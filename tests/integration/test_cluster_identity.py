@@ -258,7 +258,7 @@ def test_rule_21_secret_for_a_directory_names_its_cluster(
 def write_log_without_identity(machine: Machine, name: str) -> None:
     """Leave a data directory as below feature level 3, whose log has no entry with an identity."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(FeatureLevels, "start_leadership", lambda _: None)
+        patch.setattr(FeatureLevels, "start_leadership", lambda levels: setattr(levels, "became_leader", False))
         with machine.open(name) as node:
             node.apply(WRITE)
             assert node.status().identity == ""
