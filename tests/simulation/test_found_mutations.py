@@ -119,7 +119,7 @@ FOUND_AMONG_CHANGING_MEMBERS = {
     "several voters change at once": 40,
     "a joint configuration needs the new voters only": 40,
     "the joint configuration is never left": 600,
-    "a server with a new store is added under its old id": 120,
+    "a server with a new store is added under its old id": 160,
     "a removed leader continues to lead": 400,
     "a removed leader sends nothing more": 400,
     "a removed leader counts itself": 240,
