@@ -13,12 +13,13 @@ from geraft.common import versions
 from geraft.common.level_rules import RULES, Rules
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
-from geraft.errors import ConfigError, ReadTimeout, Refused
+from geraft.errors import ConfigError, GeraftError, ReadTimeout, Refused
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import cluster_state, encoding, sessions
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork
 from geraft.runtime.applying.callbacks import SnapshotMaker
+from geraft.runtime.loop.call_handler import CallHandler
 from geraft.storage import MemoryStorage
 from geraft.testing.cluster import free_addresses
 
@@ -213,3 +214,17 @@ def test_rule_18_setting_below_level_7_is_refused_with_the_step(level: int) -> N
         Config(feature_level_max=level)
     with pytest.raises(ConfigError, match=step):
         Config().tuned({"feature_level_max": level})
+
+
+def test_rule_18_leader_is_not_ready_and_starts_no_write_before_level_7(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = Levelled()
+    with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=QUICK) as node:
+        node.apply(b"a", 30)
+        assert app.commands == [b"level 7", b"a"]
+    app = Levelled()
+    monkeypatch.setattr(CallHandler, "_propose_level", lambda *_: 0)  # as if Raft refused the entry
+    with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=QUICK) as node:
+        wait_until(lambda: node.status().not_ready_reason == "the cluster has not reached feature level 7")
+        with pytest.raises(GeraftError):
+            node.apply(b"a", 0.3)
+        assert app.commands == []
