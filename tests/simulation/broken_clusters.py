@@ -2,8 +2,9 @@
 
 FILE has a JSON list of [file below geraft/, old text, new text, first seed, last seed, nodes, step, other arguments of
 Simulation, seed to try first or null, CPU seconds for the search of a seed that finds the fault sooner]. A step of 5
-from 4 on selects the seeds in which the members change. Prints a line of JSON for each, in order: [the seed that found
-the fault or null, the violation, CPU seconds].
+from 4 on selects the seeds in which the members change. The argument `faults` is a list of the only kinds of faults
+that occur. Prints a line of JSON for each, in order: [the seed that found the fault or null, the violation, CPU
+seconds].
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import json
 import signal
 import sys
 import time
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -36,15 +38,19 @@ def campaign(
     last: int,
     nodes: int,
     step: int,
-    arguments: dict[str, bool],
+    arguments: dict[str, Any],
     likely: int | None,
     search_seconds: float,
 ) -> tuple[int | None, str, float]:
     """Return the seed that finds the fault: the likely one, or else the first; or the fastest one that can be found in
     the time for the search."""
     break_in_one_place(file, old, new)
-    from geraft.testing.simulation import Simulation, SimulationFailed
+    from geraft.testing.simulation import Faults, Simulation, SimulationFailed
 
+    if kinds := arguments.get("faults"):
+        arguments["faults"] = Faults(
+            **{kind.name: kind.name in kinds for kind in fields(Faults) if type(kind.default) is bool}
+        )
     signal.signal(signal.SIGVTALRM, give_up)
     found: tuple[int | None, str] = None, ""
     least_seconds = 0.0

@@ -62,7 +62,6 @@ FOUND = {
     "the log is cut past a snapshot that a follower is fetching": 40,
     "always the newest snapshot is offered": 40,
     "a snapshot of committed entries is fetched": 40,
-    "a fetch continues after the log has passed the snapshot": 480,
     "a snapshot is acknowledged before it is durable": 40,
     "the configuration of a snapshot is not announced": 40,
     "a snapshot is fetched from a former leader": 40,
@@ -188,7 +187,6 @@ FOUND_AMONG_READ_LEASES = {
     # 5: a new leader
     "a new leader does not wait for read leases": 120,
     # 6: the switch
-    "read leases are granted before their configuration is committed": 1200,
     "read leases do not wait for an entry of our term": 300,
     # 7 and 8: pending entries
     "an inline read passes entries under a read lease that has ended": 600,
@@ -218,6 +216,16 @@ FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS = {
     "a new leader waits half as long for read leases": 1200,
 }
 """The same for seeds 2, 8, 14 and so on, in which most faults aim at holders, and for five voters."""
+
+FOUND_AMONG_LATE_MESSAGES = {
+    "a fetch continues after the log has passed the snapshot": 60,
+}
+"""The same as FOUND, if messages are delayed and nothing else fails. Other faults mostly end the fetch first."""
+
+FOUND_AMONG_READ_LEASES_AND_PARTITIONS = {
+    "read leases are granted before their configuration is committed": 1200,
+}
+"""The same for seeds 2, 5, 8 and so on, if links are cut and nothing else fails."""
 
 FOUND_BY_MANY_SEEDS = {
     "a lower term is handled like our own": 400,
@@ -261,7 +269,7 @@ MUTATIONS = all_mutations()
 
 
 def jobs_of(
-    bounds: dict[str, int], *, first: int = 1, step: int = 1, nodes: int = 3, **arguments: bool
+    bounds: dict[str, int], *, first: int = 1, step: int = 1, nodes: int = 3, **arguments: bool | list[str]
 ) -> dict[str, list[Any]]:
     """Return the input of broken_clusters.py for each mutation. first, step: select the seeds. nodes, arguments: of the
     simulations."""
@@ -311,6 +319,8 @@ def all_campaigns(directory: Path, search_seconds: float = 0.0) -> dict[str, tup
         | jobs_of(FOUND_AMONG_READ_LEASES, first=2, step=3)
         | jobs_of(FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS, first=14, step=30, followers_read=True)
         | jobs_of(FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS, first=2, step=6, nodes=5)
+        | jobs_of(FOUND_AMONG_LATE_MESSAGES, faults=["storms", "reordering"])
+        | jobs_of(FOUND_AMONG_READ_LEASES_AND_PARTITIONS, first=2, step=3, faults=["storms", "partitions"])
     )
     return campaigns(directory, jobs, search_seconds)
 
@@ -346,6 +356,8 @@ def found(tmp_path_factory: Any) -> dict[str, tuple[int | None, str]]:
         *FOUND_AMONG_READ_LEASES,
         *FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS,
         *FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS,
+        *FOUND_AMONG_LATE_MESSAGES,
+        *FOUND_AMONG_READ_LEASES_AND_PARTITIONS,
     ],
     ids=lambda name: name.replace(" ", "-"),
 )

@@ -19,6 +19,7 @@ from geraft.core.messages import (
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
+    HeartbeatReply,
     OfferSnapshot,
     PeerMessage,
     RaftMessage,
@@ -511,7 +512,7 @@ class Simulation(World):
 
         Servers pause for less than acceptable_pause_seconds. They also receive forged messages that no server of this
         cluster could have sent. Messages with a foreign store id are forged only if the configuration contains the
-        members' store ids, and no birth.
+        members' store ids.
         """
         self.referee.calm_for = frozenset(self.servers)
         end = self.now + seconds
@@ -533,8 +534,8 @@ class Simulation(World):
         member = raft.configuration.members[self.rng.choice(others)]
         last = raft.log.last_entry
         nonsense: list[PeerMessage] = [
-            # A member's id with a foreign store id: the sender lost its store, or belongs to another cluster.
-            Heartbeat(sender=member.id, sender_store="foreign", term=raft.term + 3, commit_index=0, round=1),
+            # A member's id with a foreign store id. This is a reply, as a request may come from a later member.
+            HeartbeatReply(sender=member.id, sender_store="foreign", term=raft.term + 3, round=1),
             # From a second leader in the same term, which Raft rules out.
             AppendEntries(
                 sender=member.id,
@@ -548,8 +549,7 @@ class Simulation(World):
                 sender=member.id, sender_store=member.store_id, term=raft.term, match_index=last.index + 1000
             ),
         ]
-        checks_stores = member.store_id and raft.configuration.birth is None  # otherwise the transport compares births
-        to, message = leader, self.rng.choice(nonsense if checks_stores else nonsense[1:])
+        to, message = leader, self.rng.choice(nonsense if member.store_id else nonsense[1:])
         contradiction = self._contradiction(raft, member.id)
         if contradiction is not None and self.rng.random() < 0.3:
             to, message = member.id, contradiction

@@ -558,7 +558,7 @@ class FaultInjector(Injector):
         That pre-vote is delayed, so that it reaches the candidate only after the leader has resumed.
         """
         leaders = self.world.leaders()
-        if len(leaders) == 1 and len(self.servers) > 2 and not self._kept_out:
+        if self.is_active and len(leaders) == 1 and len(self.servers) > 2 and not self._kept_out:
             (self._kept_out,) = leaders
             self._keep_out(self.world.now + 4.0)
 
@@ -572,14 +572,15 @@ class FaultInjector(Injector):
     def _bring_leader_back(self, voter: str, candidate: str) -> None:
         """Resume the paused leader, and delay the candidate's messages.
 
-        The leader thus gets a new lease just before the candidate enters a later term and deposes it.
+        The leader thus gets a new lease just before the candidate enters a later term and deposes it. The candidate's
+        replies to heartbeats are delivered with its request for a vote, so they may depose the leader before it votes.
         """
         leader, self._kept_out = self._kept_out, ""
         seconds = self._endings.uniform(0.2, 0.4)
         for link, later_seconds in (
             ((voter, candidate), 0.0),
             ((leader, candidate), 0.05),
-            ((candidate, leader), 0.05),
+            ((candidate, leader), 0.1),
         ):
             self.hold(link, seconds + later_seconds)
 

@@ -19,6 +19,10 @@ from geraft.testing.simulation.server import SimulatedServer
 from geraft.testing.simulation.world import World
 
 PAUSE_SECONDS_MAX = 5.0
+REST_SECONDS = 3.0
+"""How long clients begin no call when a leader is to be deposed."""
+LAST_CALLS_SECONDS = 1.0
+"""Time for the calls that were under way before that rest."""
 
 
 class LaterFaults:
@@ -40,7 +44,9 @@ class LaterFaults:
         if not self._world.injector.is_active:
             return
         if self._chance.random() < 0.3:
-            self._injector.depose()
+            # After a further write the candidate's log would be too short for the leader's vote.
+            self._world.clients_rest_until_seconds = self._world.now + REST_SECONDS
+            self._world.at(LAST_CALLS_SECONDS, self._injector.depose)
         elif not quarantined_ids(self._servers):
             leaders = self._world.leaders()
             ids = leaders if leaders and self._chance.random() < 0.3 else list(self._servers)

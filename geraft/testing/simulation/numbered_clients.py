@@ -99,7 +99,7 @@ class NumberedClient:
             self.done += 1
             self._go_on()
             return
-        world.at(world.rng.uniform(0.0, 0.3), self._send, write)
+        world.at(world.after_rest(world.rng.uniform(0.0, 0.3)), self._send, write)
 
     def _answered(self, write: _Write, outcome: Any) -> None:
         """Handle a reply to any copy of the write that was sent, even a reply that arrives after the timeout."""

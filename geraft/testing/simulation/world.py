@@ -237,6 +237,7 @@ class World(ABC):
     disk_mean: float
     turn_mean: float
     calls_per_second: float
+    clients_rest_until_seconds = 0.0
     patience_seconds: float
     """Time within which a leader without a majority must step down."""
     _last_number: int
@@ -289,7 +290,11 @@ class World(ABC):
 
     def gap_seconds(self) -> float:
         """Return a random pause before a client's next call."""
-        return min(self.rng.expovariate(self.calls_per_second), GAP_SECONDS_MAX)
+        return self.after_rest(min(self.rng.expovariate(self.calls_per_second), GAP_SECONDS_MAX))
+
+    def after_rest(self, seconds: float) -> float:
+        """Return a client's pause, extended to the end of a rest of all clients."""
+        return max(seconds, self.clients_rest_until_seconds - self.now)
 
     def turn_seconds(self) -> float:
         return self.rng.random() * self.turn_mean
