@@ -218,7 +218,7 @@ class FeatureLevels:
             return
         if index := self._propose(level, identity):
             self._appended = self._raft.term, index, level
-            log.info("%s: entry %d raises the cluster to feature level %d", self._label, index, level)
+            log.info("%s: entry %d asks for feature level %d", self._label, index, level)
 
     # Members that support less ----------------------------------------------------------------------------------------
 
