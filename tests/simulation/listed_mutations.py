@@ -62,7 +62,7 @@ MUTATIONS = (
         'member is not None and member.store_id not in ("", raft.store_id)',
         "False",
         "the leader has not confirmed",
-        24,
+        33,
     ),
     Mutation(
         "an older image is not recognised",

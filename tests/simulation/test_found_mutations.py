@@ -219,20 +219,27 @@ FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS = {
 
 FOUND_AMONG_LATE_MESSAGES = {
     "a fetch continues after the log has passed the snapshot": 60,
+    "a snapshot is installed before earlier entries are applied": 400,
 }
-"""The same as FOUND, if messages are delayed and nothing else fails. Other faults mostly end the fetch first."""
+"""The same as FOUND, if messages are delayed and nothing else fails."""
+
+FOUND_AMONG_PARTITIONS = {
+    "the lease lasts longer than the followers grant": 400,
+    # a conflicting log that is as long as the snapshot that its server fetches
+    "a log that conflicts with the snapshot is kept if it is long enough": 400,
+}
+"""The same as FOUND, if links are cut and nothing else fails."""
 
 FOUND_AMONG_READ_LEASES_AND_PARTITIONS = {
     "read leases are granted before their configuration is committed": 1200,
 }
-"""The same for seeds 2, 5, 8 and so on, if links are cut and nothing else fails."""
+"""The same for seeds 2, 5, 8 and so on, in which the nodes take read leases."""
 
 FOUND_BY_MANY_SEEDS = {
     "a lower term is handled like our own": 400,
     "replies do not make a leader step down": 400,
     "any reply confirms a read": 400,
     "a read joins the round that is under way": 400,
-    "the lease lasts longer than the followers grant": 400,
     "a lease outlives a transfer": 400,
     "a vote is granted while a leader lives": 400,
     "a transfer never times out": 400,
@@ -240,9 +247,6 @@ FOUND_BY_MANY_SEEDS = {
     "a leader grants votes to others": 400,
     "a removed configuration stays in force": 400,
     "a stopping node does not answer writes that wait for their commit": 400,
-    "a snapshot is installed before earlier entries are applied": 400,
-    # a conflicting log that is as long as the snapshot that its server fetches
-    "a log that conflicts with the snapshot is kept if it is long enough": 400,
 }
 """Mutations that need several rare events in one order."""
 
@@ -320,6 +324,7 @@ def all_campaigns(directory: Path, search_seconds: float = 0.0) -> dict[str, tup
         | jobs_of(FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS, first=14, step=30, followers_read=True)
         | jobs_of(FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS, first=2, step=6, nodes=5)
         | jobs_of(FOUND_AMONG_LATE_MESSAGES, faults=["storms", "reordering"])
+        | jobs_of(FOUND_AMONG_PARTITIONS, faults=["storms", "partitions"])
         | jobs_of(FOUND_AMONG_READ_LEASES_AND_PARTITIONS, first=2, step=3, faults=["storms", "partitions"])
     )
     return campaigns(directory, jobs, search_seconds)
@@ -357,6 +362,7 @@ def found(tmp_path_factory: Any) -> dict[str, tuple[int | None, str]]:
         *FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS,
         *FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS,
         *FOUND_AMONG_LATE_MESSAGES,
+        *FOUND_AMONG_PARTITIONS,
         *FOUND_AMONG_READ_LEASES_AND_PARTITIONS,
     ],
     ids=lambda name: name.replace(" ", "-"),

@@ -274,5 +274,5 @@ def test_followers_answer_linearizable_reads_themselves(monkeypatch: pytest.Monk
     wait_for = PendingReads.wait_for
     monkeypatch.setattr(PendingReads, "wait_for", lambda self, index, call: wait_for(self, 0, call))
     with pytest.raises(SimulationFailed, match="read"):
-        for seed in (56, *range(1, 150)):  # 56 found it last, and soon
+        for seed in (23, *range(1, 150)):  # 23 found it last, and soon
             Simulation(seed, seconds=8, followers_read=True).run(replay=False)

@@ -87,7 +87,7 @@ MUTATIONS = {
         WriteLeaseHandler._confirm, "if place.is_confirmed or", "if True or", "misses an answered commit", "faults", 79
     ),
     "no collection by a new leader": Mutation(
-        WriteLeaseHandler._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 46
+        WriteLeaseHandler._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 84
     ),
     "collection begins only after the wait for read leases": Mutation(
         WriteLeaseHandler._has_collected,
@@ -101,7 +101,7 @@ MUTATIONS = {
         DatabasesApp._prepare, "self.state_of(name).head.token == request[at:]", "True", "is not durable", "faults", 31
     ),
     "no check of the base version": Mutation(
-        DatabaseState.may_commit, "return is_current and", "return", "breaks the chain", "faults", 4
+        DatabaseState.may_commit, "return is_current and", "return", "breaks the chain", "faults", 10
     ),
     "newest writer goes first": Mutation(
         WriteQueue._place_of,
