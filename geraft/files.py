@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from operator import call
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from geraft.common.platform import FSYNC_REACHES_DISK, sync_file
 
@@ -36,8 +36,6 @@ DESCRIPTOR_SECONDS = 30.0
 Other parts of the process may use up all descriptors for a while.
 """
 
-T = TypeVar("T")
-
 
 call_natively: Callable[..., Any] = call
 """The function through which blocking functions are called.
@@ -46,7 +44,7 @@ geraft.threads replaces it by a version that, in a process patched by gevent, bl
 """
 
 
-def wait_for_disk(run: Callable[..., T], *args: Any) -> T:
+def wait_for_disk[T](run: Callable[..., T], *args: Any) -> T:
     """Call a function that may wait for a disk, without blocking other threads and greenlets.
 
     The function may use system calls only, no gevent."""
@@ -101,10 +99,7 @@ def unpatched(module: str, name: str) -> Any:
     return getattr(sys.modules[module], name) if monkey is None else monkey.get_original(module, name)
 
 
-Opened = TypeVar("Opened")
-
-
-def when_descriptors_are_free(open_it: Callable[[], Opened]) -> Opened:
+def when_descriptors_are_free[Opened](open_it: Callable[[], Opened]) -> Opened:
     """Call open_it() and return its result. Retry while it fails because the process has no free file descriptor.
 
     Any other exception is raised if it occurs twice in a row. After DESCRIPTOR_SECONDS, every exception is raised. The

@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from concurrent import futures
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from gevent import monkey
@@ -36,8 +36,6 @@ from geraft.transport.protocol.grpc_mode import GreenletExecutor, ThreadExecutor
 from geraft.transport.serving.grpc_server import server_options
 from geraft.transport.serving.limits import ServerLimits
 from geraft.transport.serving.server import REFUSALS_MAX
-
-T = TypeVar("T")
 
 _hub: tuple[int, HubThread] | None = None  # in a patched process: fork generation, and the hub for gRPC
 
@@ -136,7 +134,7 @@ def grpc_executor(workers_max: int = RPCS_MAX) -> futures.Executor:
     return GreenletExecutor() if _patched() else ThreadExecutor(workers_max)
 
 
-def run_in_grpc(run: Callable[..., T], *args: Any, timeout_seconds: float = 30.0) -> T:
+def run_in_grpc[T](run: Callable[..., T], *args: Any, timeout_seconds: float = 30.0) -> T:
     """Call the function where gRPC can be used: directly, or in a patched process on geraft's own hub.
 
     In a process patched by gevent, gRPC works on only one hub (event loop). So create, start and stop servers and
@@ -153,7 +151,7 @@ def run_in_grpc(run: Callable[..., T], *args: Any, timeout_seconds: float = 30.0
     return result
 
 
-def run_in_host(run: Callable[..., T], *args: Any) -> T:
+def run_in_host[T](run: Callable[..., T], *args: Any) -> T:
     """Call the function on the hub of your application. Use this in the methods of your own gRPC services.
 
     In a process patched by gevent, the methods of gRPC services run on geraft's own hub (event loop), in another thread
