@@ -111,6 +111,8 @@ for name in STEPS * int(sys.argv[3]):
         gevent.killall(callers, block=False)
         time.sleep(0.3)  # gives inherited greenlets the chance to run
         sys.exit()  # with exit handlers and finalizers, like a worker of gunicorn
+    if len(children) > len(STEPS):  # gevent forgets the exit code of a child after a minute
+        assert os.waitpid(children.pop(0), 0)[1] == 0
 assert [os.waitpid(child, 0)[1] for child in children] == [0] * len(children)
 is_busy = False
 gevent.joinall(callers, raise_error=True)
