@@ -15,9 +15,9 @@ PLUGINS := $(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg)))
 SETTINGS := setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg)
 # With --dry-run, make still runs each recipe line that names the variable MAKE itself. This other name prevents that.
 SUBMAKE := $(MAKE) --no-print-directory --silent
-# Five processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
+# Six processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
 # file, because they may share a cluster. tests/helpers/file_order.py orders the files.
-PROCESSES := 5
+PROCESSES := 6
 SIDE_BY_SIDE = -n $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 2
 FIRST_TIER := not (slow or extended or long)
 
@@ -45,7 +45,7 @@ tests test-fast test-guards test-rest: $(VENV)/dev
 	$(BIN)/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE) $(ARGS)
 
 # The tests of the first tier seldom wait, so further processes would only repeat the imports.
-tests test-fast: PROCESSES = $(if $(MARKS),5,3)
+tests test-fast: PROCESSES = $(if $(MARKS),6,3)
 test-guards: MARKS = slow and not (extended or long)
 test-rest: MARKS = (slow or extended) and not long
 test-guards test-rest: test-programs

@@ -143,6 +143,7 @@ def log() -> str:
     [pytest.param({}, marks=pytest.mark.extended), {"PATCHED": "1", "AT_IMPORT": "1", "SECRET": new_secret()}],
     ids=["a", "b"],
 )
+@pytest.mark.real_limits("local_hand_over_seconds")  # with AT_IMPORT, each start waits until this limit expires
 def test_node_process_outlives_its_launcher_and_is_started_again(start: Start, variables: dict[str, str]) -> None:
     first, second = start(**variables), start(**variables)
     assert first("bank.deposit(Cheque(1))") == "1"  # with AT_IMPORT, the first node process lacks this type

@@ -50,6 +50,7 @@ def test_new_process_gets_the_addresses_from_the_directory(
 
 
 @pytest.mark.parametrize("outage", OUTAGES)
+@pytest.mark.real_limits("connection_fresh_lookup_seconds")
 def test_new_process_finds_its_id_without_the_name_server(
     names: NameServer, outage: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
