@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+pytest.importorskip("flask_caching", reason="the plugin does not require it")
+pytest.importorskip("flask_limiter", reason="the plugin does not require it")
 
 from flask import Flask
 from flask_caching import Cache

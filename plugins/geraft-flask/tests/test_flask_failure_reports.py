@@ -10,6 +10,9 @@ from typing import Any
 import pytest
 
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+pytest.importorskip("cachelib", reason="the plugin does not require it")
+pytest.importorskip("limits", reason="the plugin does not require it")
+pytest.importorskip("sqlalchemy", reason="the plugin does not require it")
 
 from flask import Flask, got_request_exception, request
 from geraft_flask import Geraft, current_geraft

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+pytest.importorskip("flask_caching", reason="the plugin does not require it")
 
 from flask import Flask, Response, jsonify, request
 from flask.sessions import SecureCookieSessionInterface

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+pytest.importorskip("sqlalchemy", reason="the plugin does not require it")
 
 from geraft_flask.own_databases import databases_in
 from sqlalchemy.engine import make_url
