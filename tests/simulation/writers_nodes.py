@@ -79,10 +79,12 @@ class MemoryStore(SimpleRaftApp):
 
     def snapshot(self) -> bytes:
         records = {name: database.to_record() for name, database in self.databases.items()}
-        return zlib.compress(marshal.dumps((records, self.pages, list(map(tuple, self.staged))), 2), 1)
+        state = records, self.pages, list(map(tuple, self.staged)), self.context.elapsed_seconds
+        return zlib.compress(marshal.dumps(state, 2), 1)
 
     def restore(self, snapshot: bytes | None) -> None:
-        records, pages, staged = marshal.loads(zlib.decompress(snapshot)) if snapshot else ({}, EMPTY_PAGES, [])
+        state = marshal.loads(zlib.decompress(snapshot)) if snapshot else ({}, EMPTY_PAGES, [], 0.0)
+        records, pages, staged, self.context.elapsed_seconds = state
         self.databases.clear()
         self.databases.update({name: DatabaseState.from_record(record) for name, record in records.items()})
         self.head = self.databases.get(NAME, DatabaseState()).head
