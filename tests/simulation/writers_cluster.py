@@ -230,7 +230,7 @@ class WritersSimulation(cluster.Simulation):
             elif name == "appended" and first.kind is Kind.COMMIT:
                 self._appended.setdefault(first.token, []).append((core_of(owner), core_of(owner).term, others[1]))
             elif name == "grant":
-                self._check_first_grant(core_of(owner), first)
+                self._check_first_grant(owner, first)
             elif name == "_grant":
                 self.count("local pass", owner._passed is not None and others[0] is owner._passed[1])
             return result
@@ -239,11 +239,14 @@ class WritersSimulation(cluster.Simulation):
 
     # Checks
 
-    def _check_first_grant(self, raft: Any, now: float) -> None:
+    def _check_first_grant(self, queue: WriteQueue, now: float) -> None:
         """A new leader must wait for read leases and for the holder of the write lease at the same time."""
+        raft = core_of(queue)
         if self.mode == "handovers" and raft.term > self._granting_term > 0:
-            waited_seconds = now - raft.leadership.began_at_seconds
-            require(waited_seconds < FIRST_GRANT_SECONDS, f"{raft.id} grants late, after {waited_seconds:.2f} s")
+            began_at = raft.leadership.began_at_seconds
+            due_at = began_at + FIRST_GRANT_SECONDS
+            was_asked = any(place.since < due_at for place in queue.places.values())
+            require(now < due_at or not was_asked, f"{raft.id} grants late, after {now - began_at:.2f} s")
             self.count("new leader with read leases", raft.configuration.has_read_leases)
         self._granting_term = raft.term
 
