@@ -308,11 +308,11 @@ class RecoveryRefused(StartRefused):
 
 
 class ClassEdited(StartRefused):
-    """The node ran the logged commands of a replicated object again, and got different results than the first time.
-    A node runs commands again after a crash, for example.
+    """The class of a replicated object could compute or show wrong data for what the node has stored.
 
-    The code of the commands was edited, or is not deterministic. The message names the first log entry whose result
-    changed, and the method that this entry calls. It also says what you can do (docs/data/changing-a-class.md).
+    The class has renamed an attribute, for example (docs/data/changing-a-class.md). Or the log has calls that release
+    0.8.0 or an earlier one has stored without their outcomes (docs/operations/upgrades.md). Nothing is lost, and the
+    message says what you can do.
     """
 
 

@@ -23,7 +23,7 @@ from geraft.node.own_id import own_id
 from geraft.node.raft_node import RaftNode
 from geraft.node.spawning import PREPARATIONS, Launcher, Step, own_launch
 from geraft.node.url_marker import remove_url_marker
-from geraft.node.wrapper_check import warn_about_wrapper
+from geraft.node.wrapper_check import check_wrapper
 from geraft.objects.abilities import abilities_of
 from geraft.objects.edit_check import EditCheck
 from geraft.objects.factory import app_from_factory, object_class_of, object_on_node
@@ -323,7 +323,7 @@ class _AppSource:
             # An ObjectApp always passes, and its adapter would load the code of the databases.
             app = _as_raft_app(self._unused)
             place_snapshots(app, storage)
-            warn_about_wrapper(app)
+            check_wrapper(app)
 
     def next(self) -> RaftApp:
         """Return an app that no node has used. Raises AppUsed if only one app object was given, and it was used."""

@@ -15,8 +15,8 @@ Besides the variables of sites (geraft.sites.SiteSettings) and those of plugins,
 - GERAFT_BACKUP_KEY_FILE: The default of --key-file: the file with the key of encrypted backups.
 - GERAFT_DIRECTORY: The data directory of a site. Commands act on that site (docs/operations/set-up.md), and geraft-jobs
   stores its tasks in that node.
-- GERAFT_ACCEPT_EDITS: Lets a node start although your edited class gives past commands different results
-  (docs/data/changing-a-class.md#an-edit-after-a-crash).
+- GERAFT_ACCEPT_EDITS: The name of your replicated class, if its calls that release 0.8.0 or an earlier one has logged
+  may run again (docs/operations/upgrades.md).
 - GERAFT_LEAVE_OUT: Makes a node skip a command that no node can apply
   (docs/operations/troubleshooting.md#an-entry-that-no-node-can-apply). Set it on all nodes.
 """

@@ -7,7 +7,7 @@ killed nodes, and the segments of continuous backups. Code that applies an entry
 
 from __future__ import annotations
 
-from geraft.common.versions import FEATURE_LEVEL
+from geraft.common.versions import FEATURE_LEVEL, OUTCOMES_LEVEL
 
 
 class Rules:
@@ -50,8 +50,6 @@ class Rules:
 
         self.slot_offsets = level >= 4
         """The offset of a scheduled job's slot is measured from the slot itself, and not from the wall clock."""
-        self.lent_large_values = level >= 4
-        """A command of a subclass of Structures copies only the items that it uses of a large list or dict."""
         self.release_with_token = level >= 4
         """The release of a write lease may name the token of a commit, to ask whether that commit is the newest."""
         self.dropped_databases_are_free = level >= 4
@@ -67,12 +65,13 @@ class Rules:
         self.cache_deletions_recorded = level >= 6
         """The state records deletions from caches, so that outdated fills are dropped."""
 
-        self.hashed_variables = level >= 7
-        """The default state hash of an object covers its declared variables."""
         self.hashed_schemas = level >= 7
         """A state hash lists the schemas of the types that its node has used."""
         self.cache_byte_limits = level >= 7
         """A write to a cache from within a command passes the cache's limit in bytes."""
+
+        self.outcomes = level >= OUTCOMES_LEVEL
+        """The log has the outcomes of a user's commands in place of their calls, and no node runs them to apply it."""
 
 
 RULES = tuple(Rules(level) for level in range(FEATURE_LEVEL + 1))

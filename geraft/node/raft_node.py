@@ -24,7 +24,7 @@ from geraft.node.attached_routes import ParentRoute
 from geraft.node.directory_client import node_client
 from geraft.node.node_methods import NodeMethods
 from geraft.node.plugin_pages import Pages
-from geraft.node.wrapper_check import warn_about_wrapper
+from geraft.node.wrapper_check import check_wrapper
 from geraft.plugins import load_plugins_once
 from geraft.security.tls import Tls
 from geraft.simple import SimpleRaftApp, to_raft_app
@@ -145,7 +145,7 @@ class RaftNode(NodeMethods):
         """The node's group in a RaftHost; "" for a node with its own server."""
         self.pages = Pages(self)
         """WSGI application with the plugin pages, served on the port of the node."""
-        warn_about_wrapper(app)
+        check_wrapper(app)
         with late_import():
             from geraft.node.local_route import LocalRoute
             from geraft.runtime.node_runtime import NodeRuntime

@@ -15,7 +15,7 @@ probing         detection of keys that are chosen to make Python's dicts and set
 calls           encoding of method calls and their results
 history         method_calls: decodes the commands that feeds return
 link            ClusterLink: sends calls to the cluster, through a node or a client
-versions        choice of the command version to send during a rolling upgrade
+versions        what callers know about the commands that the leader has
 abilities       the methods and types that a process supports, for ranking the processes of a directory
 edit_check      warns about an edited class that a running node does not use
 class_outline   compares two definitions of a class, to detect an edit within one process
@@ -24,20 +24,11 @@ batch_sender    BatchSender: sends asynchronous commands in batches
 app             ObjectApp: runs the object as the state machine of a node
 extension       ObjectExtension: the hooks by which the node serves the object
 state_machine/  the parts of ObjectApp: dispatch, undo, snapshots and hashes
-user_code       UserCode: the user's methods, and whether a snapshot would keep what they did
-outer_state     OuterState: finds class attributes and global variables that commands change
-lazy_set_up     recognises the functions that set a global variable at its first use
-carried_variables  CarriedVariables: puts these variables into snapshots, and sets them at an installation
-declaration     finds the variables that a class lists in replicated_variables
-declared_variables  DeclaredVariables: treats the listed variables as part of the state
-variable_checksums  VariableChecksums: compares the listed variables between nodes, and in a replay
-shared_values   the values that these variables share with the object
+outcomes/       the format of a command's outcome, and the stored values that it changes
+turns           Turns: when the leader runs the user's commands, and appends their outcomes
+old_data/       opens the data of releases whose nodes all ran these commands
+stored_log      reads the commands in the log of a starting node
 name_guard      NameGuard: refuses the data of a class with another name
-replay_check    ReplayCheck: compares a replay with the outcomes of the first run
-outcome_record  OutcomeRecord: the files that hold these outcomes
-idle_snapshots  IdleSnapshots: keeps replays short by a snapshot whenever the commands pause
-state_digests   the digests of the state that are part of this comparison
-exact_copy      ExactCopy: the copy in memory from which a failed call is undone
 default_hash    the state hash of a class that defines none
 omitted         log entries that an operator excludes on all nodes, as no node can apply them
 factory         creates the app for a node, and the object for a caller

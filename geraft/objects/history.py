@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from geraft.errors import GeraftError
 from geraft.objects.bounded import unpack_bounded
 from geraft.objects.calls import BATCH, BATCH_RESULT, read_answer, read_call
+from geraft.objects.outcomes.entries import call_in
 from geraft.objects.values import ClassMismatch, Malformed, unpack, unseal
 
 
@@ -41,7 +42,7 @@ def method_calls(command: bytes, result: bytes | GeraftError | None = None) -> l
     types of the arguments must be registered.
     """
     try:
-        parts = read_call(command, unpack_bounded)  # the log contains refused calls, too
+        parts = read_call(call_in(command), unpack_bounded)  # the log contains refused calls, too
         if parts[0] != BATCH:
             _, owner, name, *_ = unseal(parts[0])
             return [MethodCall(owner, name, tuple(parts[1:]), *_outcome(result))]

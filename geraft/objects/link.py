@@ -25,7 +25,6 @@ from geraft.errors import (
     ReadFailed,
     ReentrantCall,
     Refused,
-    Unreachable,
 )
 from geraft.objects.abilities import ability_for
 from geraft.objects.batch_sender import BatchSender, warn_if_daemonic
@@ -34,16 +33,13 @@ from geraft.objects.calls import (
     pack_batch,
     pack_call,
     pack_method_check,
-    pack_version_query,
     read_answer,
     seal_method,
 )
 from geraft.objects.command_future import CommandFuture
-from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise
-from geraft.objects.user_code import is_user_code
+from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise, is_user_code
 from geraft.objects.versions import (
     AGAIN_SECONDS,
-    VersionSelector,
     call_as,
     capabilities_of,
     unsupported_call,
@@ -59,9 +55,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-MEMBER_ANSWER_SECONDS = 0.25
-"""How long the first call waits for the members to report which commands they support. A member that does not answer
-in time is assumed to support all commands."""
 CONSISTENCIES = ("linearizable", "lease", "stale")
 ON_LEADER: Any = Consistency.LEADER
 """A further value for the argument `consistency`, with which geraft's own queries are answered by the leader."""
@@ -102,7 +95,6 @@ class _SharedLink:
         """For each command, the time until which calls skip ClusterLink.require(), which looks for a process that
         supports the command."""
         self.kept: dict[str, Any] = {}
-        self.versions: dict[type, VersionSelector] = {}
         self._session: Any = None
 
     def session(self) -> Any:
@@ -285,9 +277,7 @@ class ClusterLink:
     def choose(self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Method[..., Any]:
         """Return the version of a command that the cluster can run now. Raises Refused if there is none.
 
-        The check keeps a caller with a newer class from writing a command that the nodes' class lacks. Such an entry
-        would block all nodes, because no node may skip it. If several threads make their first call concurrently, only
-        one thread asks the members.
+        If several threads make their first call concurrently, only one thread asks the leader.
         """
         if monotonic() < self._shared.required_until.get(method, 0.0):
             return self._choose_form(method, args, kwargs)
@@ -377,68 +367,38 @@ class ClusterLink:
         )
 
     def _choose(self, method: Method[..., Any]) -> Method[..., Any]:
-        older = self._older(method)
-        if not older:
-            return self._confirmed(method)
-        versions = self._shared.versions.setdefault(self._kind, VersionSelector(self.seal, self._ask_members))
-        chosen = versions.choose([method, *older], lambda: self._ask_leader(pack_version_query(method.name)))
-        if chosen is method:
-            self._shared.known.add(self.seal(method))
-        return chosen
+        """Return the newest form of the command that the leader can run: an earlier version, or one without trailing
+        parameters. The parameters of geraft's own commands depend only on the feature level.
 
-    def _older(self, method: Method[..., Any]) -> list[Method[..., Any]]:
-        """Return the earlier versions of the command that the class still has, the newest first."""
-        name = method.noun, method.name
-        same = (one for one in self._kind._geraft_methods.values() if (one.noun, one.name) == name)
-        return sorted((one for one in same if one.version < method.version), key=lambda one: -one.version)
-
-    def _confirmed(self, method: Method[..., Any]) -> Method[..., Any]:
-        """Return the command in a form that all members can run, by dropping trailing parameters that some members
-        lack. The parameters of geraft's own commands depend only on the feature level.
-
-        One request to the members checks all commands of the class. Raises Refused if the leader lacks the command.
+        One request checks all commands of the class. Raises Refused if the leader lacks the command.
         """
         shorter, until = self._shared.shorter.get(method, (method, 0.0))
         if monotonic() < until:
             return shorter
         methods = self._kind._geraft_methods.values()
         commands = [one for one in methods if one.noun == "command" and self._kind._geraft_level_of(one) == 1]
-        of_leader, of_others = self._why_not(commands)
-        known = (one for one in commands if not of_leader[one] and not of_others[one])
-        self._shared.known.update(self.seal(one) for one in known if not self._older(one))
-        if not of_leader[method] and not of_others[method]:
+        counts = range(len(method.parameters) - 1, method.required - 1, -1) if is_user_code(method.function) else ()
+        versions = [one for one in commands if one.name == method.name and one.version < method.version]
+        older = [*map(method.before, counts), *sorted(versions, key=lambda one: -one.version)]
+        why_not = self._why_not([*commands, *older])
+        self._shared.known.update(self.seal(one) for one in commands if not why_not[one])
+        if not why_not[method]:
             return method
-        counts = range(len(method.parameters) - 1, method.required - 1, -1)
-        older = [method.before(count) for count in counts] if is_user_code(method.function) else []
-        older_of_leader, older_of_others = self._why_not(older) if older else ({}, {})
         for one in older:
-            if not older_of_leader[one] and not older_of_others[one]:
+            if not why_not[one]:
                 self._shared.shorter[method] = one, monotonic() + AGAIN_SECONDS
                 return one
-        if of_leader[method]:
-            with suppress(GeraftError):  # the failed read makes the leader's process look for one with a newer class
-                self._ask_leader(pack_call(self.seal(method), method, ()))
-            raise unsupported_call(
-                f"the leader can't run {method.attribute}, so nothing was written: {of_leader[method]}"
-            )
-        return method  # a new command: members that lack it wait at the entry for the newer class
+        with suppress(GeraftError):  # the failed read makes the leader's process look for one with a newer class
+            self._ask_leader(pack_call(self.seal(method), method, ()))
+        raise unsupported_call(f"the leader can't run {method.attribute}, so nothing was written: {why_not[method]}")
 
-    def _why_not(self, methods: Sequence[Method[..., Any]]) -> tuple[dict[Any, str], dict[Any, str]]:
-        """Ask the members whether they can run the methods, and return two dicts from method to reason.
-
-        The first dict has the reasons why the leader can't run a method, the second the reasons why another member
-        can't. The reason is "" if the method can be run. Members that do not answer within MEMBER_ANSWER_SECONDS are
-        ignored.
-        """
+    def _why_not(self, methods: Sequence[Method[..., Any]]) -> dict[Any, str]:
+        """Return the reason why the leader can't run each method; "" for one that it can run."""
         request = pack_method_check([self.seal(one) for one in methods])
         try:
-            of_leader = dict(zip(methods, self._ask_leader(request), strict=True))
+            return dict(zip(methods, self._ask_leader(request), strict=True))
         except (TypeError, ValueError) as error:
             raise self._wrong_app_error(error) from None
-        reasons = [
-            read_answer(one) for one in self._ask_members(request, MEMBER_ANSWER_SECONDS).values() if type(one) is bytes
-        ]
-        return of_leader, {one: max((each[place] for each in reasons), default="") for place, one in enumerate(methods)}
 
     def _ask_leader(self, request: bytes) -> Any:
         return self._ask(request, ON_LEADER)
@@ -454,16 +414,6 @@ class ClusterLink:
 
     def _wrong_app_error(self, error: Exception) -> Refused:
         return unsupported_call(f"the cluster holds no {self._kind._geraft_name}, so nothing was written: {error}")
-
-    def _ask_members(self, request: bytes, timeout_seconds: float = 1.0) -> Mapping[str, bytes | GeraftError]:
-        ask = getattr(self._shared.cluster, "read_everywhere", None)
-        if ask is None:  # a test double
-            return {"": self._shared.cluster.read(request, consistency="lease")}
-        try:
-            answers: Mapping[str, bytes | GeraftError] = ask(request, timeout_seconds)
-        except Unreachable as error:  # members may be silent, and the call itself still has time to reach them
-            return {"all members": error}
-        return answers
 
     def command(self, method: Command[P, R]) -> CommandCall[P, R]:
         return RemoteCommand(self, method)

@@ -232,22 +232,16 @@ def command[**P, R](method: Callable[Concatenate[Any, P], R], /) -> Command[P, R
 @overload
 def command(*, version: int = 1, name: str = "") -> Callable[[Callable[Concatenate[Any, P], R]], Command[P, R]]: ...
 def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
-    """Make a method a command: it changes the replicated object, and runs on every node at the same position in the
-    log.
+    """Make a method a command: it changes the replicated object. The leader runs it, and all nodes store its changes.
 
         @geraft.command
         def deposit(self, account: str, cents: int) -> int: ...
 
-    The method must be deterministic: its effect may depend only on the object and the arguments, not on clocks, random
-    numbers or the order of a set. self.context supplies a time, random numbers and new ids that are the same on every
-    node. To reject a call, raise geraft.Refused("why") before you change anything.
+    To reject a call, raise geraft.Refused("why"). Any exception discards all changes of the call. The leader may
+    discard a run and repeat it, so the method must have no effect outside the object, such as sending mail.
 
-    `version` and `name` identify the command in the log. To change what a call does, raise the version, and keep the
-    old method for existing log entries: see docs/data/changing-a-class.md.
-
-    While you deploy a new version of a command, callers use the old version until all members have the new one. A
-    member that does not answer is assumed to have only the old version. If a log entry holds anything other than a call
-    of one of the class's commands, every node refuses that entry.
+    `name` and `version` identify the command in calls. The default name is that of the method. If a class has several
+    versions of a command, a caller uses the newest one that the leader has.
     """
     if method is None:
         return lambda method: Command(method, name, version)
@@ -267,6 +261,22 @@ def query(method: Any = None, /) -> Any:
     ReplicatedObject.with_options selects the consistency of queries.
     """
     return query if method is None else Query(method, "", 1)
+
+
+def is_user_code(function: Callable[..., Any]) -> bool:
+    """Return whether this is a function or class of the user. geraft's own change only with the feature level."""
+    return not str(getattr(function, "__module__", "")).startswith("geraft.")
+
+
+def user_method(kind: type, name: str) -> Any:
+    """Return the class's method of this name if the user has written it; otherwise None."""
+    method = getattr(kind, name, None)
+    return method if method is not None and is_user_code(method) else None
+
+
+def built_in(kind: type, name: str) -> Any:
+    """Return geraft's own method of this name, even if the user's class overrides it; None if there is none."""
+    return next((vars(base)[name] for base in kind.__mro__ if name in vars(base) and not is_user_code(base)), None)
 
 
 ON_CALLER = "_geraft_on_caller"

@@ -6,19 +6,19 @@ renamed class would begin with an empty state, and its snapshots would replace t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.errors import StorageForeign
 from geraft.objects.calls import pack_batch, peek_class_name
+from geraft.objects.outcomes.entries import is_outcome, owner_code, read_outcome
 from geraft.objects.snapshots import class_line, other_name_error
+from geraft.objects.stored_log import ReadLog, logged_commands
 
 if TYPE_CHECKING:
-    from geraft.core.entries import EntryBatch
     from geraft.storage.base import StoredState
 
-READ_BYTES = 256 * 1024
 WITHOUT_DATA = b"", pack_batch([])
 
 
@@ -48,7 +48,7 @@ class NameGuard:
     def begin(
         self,
         state: StoredState,
-        read_log: Callable[[int, int, int], list[EntryBatch]],
+        read_log: ReadLog,
         *,
         is_for_database: Callable[[bytes], bool],
         is_wrapped: bool,
@@ -81,8 +81,8 @@ class NameGuard:
     def _survey(self) -> _Survey:
         other_name = ""
         has_database_command = has_unknown_command = False
-        for command in self._logged_commands():
-            name = peek_class_name(command)
+        for _, _, command in logged_commands(self._read_log, self._state.base.index, self._state.last_entry.index):
+            name = self._name_in(command)
             if name == self._name:
                 return _Survey(has_own_call=True)
             other_name = name or other_name
@@ -91,21 +91,13 @@ class NameGuard:
         return _Survey(False, other_name, has_database_command, has_unknown_command)
 
     def _is_unknown(self, command: bytes) -> bool:
-        return not (command in WITHOUT_DATA or self._is_for_database(command) or peek_class_name(command))
+        return not (command in WITHOUT_DATA or self._is_for_database(command) or self._name_in(command))
 
-    def _logged_commands(self) -> Iterator[bytes]:
-        # Here, as an object without a node does not need the core.
-        from geraft.core.entries import EntryKind
-        from geraft.replicated.encoding import decode_session_write
-
-        index, last_index = self._state.base.index, self._state.last_entry.index
-        while index < last_index and (batches := self._read_log(index + 1, last_index, READ_BYTES)):
-            for batch in batches:
-                if batch.kind is EntryKind.COMMAND:
-                    yield from batch.commands
-                elif batch.kind is EntryKind.SESSION:
-                    yield from (write[-1] for write in map(decode_session_write, batch.commands) if write is not None)
-            index = batches[-1].last_index
+    def _name_in(self, command: bytes) -> str:
+        """Return the name of the command's class; "" if it is no call. An outcome may have only the code of a name."""
+        if is_outcome(command) and not (outcome := read_outcome(command)).call:
+            return self._name if outcome.owner == owner_code(self._name) else "class with another name"
+        return peek_class_name(command)
 
     # The running node
 
@@ -116,7 +108,7 @@ class NameGuard:
 
     def note_command(self, command: bytes) -> None:
         """Note a command that is about to be applied. A new node learns its cluster's class only in this way."""
-        name = peek_class_name(command)
+        name = self._name_in(command)
         if name == self._name:
             self.is_watching = False
             self._skipped_name = ""

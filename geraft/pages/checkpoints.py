@@ -5,9 +5,8 @@ log of up to that size. A checkpoint holds the structures and the roots of the s
 It replaces neither a snapshot nor any part of the log: a node that can't use it starts from its snapshot.
 
 A node makes a checkpoint when it stops, and whenever its log has grown by compaction_log_bytes or by the size of its
-structures, whichever is larger. It keeps none on a nearly full disk, or with snapshots in another place. With a
-subclass of Structures, it makes one only if no write has followed its last snapshot. After a start from a checkpoint,
-the node verifies its snapshot.
+structures, whichever is larger. It keeps none on a nearly full disk, or with snapshots in another place. After a
+start from a checkpoint, the node verifies its snapshot.
 """
 
 from __future__ import annotations
@@ -40,17 +39,12 @@ RETRY_LOOKS = 60
 
 
 class Checkpoints:
-    """Makes, deletes and restores the checkpoint of one node. Use it on the applier's thread.
-
-    has_user_class: whether the node runs a subclass of Structures. Its code may differ at the next start, and would
-    then compute another state from the snapshot and the log. So its checkpoint must equal the newest snapshot.
-    """
+    """Makes, deletes and restores the checkpoint of one node. Use it on the applier's thread."""
 
     _node: NodeView
 
-    def __init__(self, app: DatabasesApp, *, has_user_class: bool) -> None:
+    def __init__(self, app: DatabasesApp) -> None:
         self._app = app
-        self._has_user_class = has_user_class
         self._files = CheckpointFiles(app.databases_directory)
         self._stored: Position | None = None
         """The position of the checkpoint that this process has restored or made last."""
@@ -66,8 +60,6 @@ class Checkpoints:
                 position, reference = self._files.open(index)
                 _check_history(position, state, read_log)
                 _check_unsuspected(position, state, read_log)
-                if self._has_user_class and position.entry_index != position.snapshot[0]:
-                    raise StorageCorrupt("it has entries that the present class has not applied")
                 self._app.install_checkpoint(reference, position.entry_index)
             except Exception as error:  # the start from the snapshot reports whatever matters
                 log.info("checkpoint %d is not used, so the start reads the snapshot and the log: %s", index, error)
@@ -125,15 +117,9 @@ class Checkpoints:
         snapshots = self._node.snapshots
         if not snapshots.is_automatic or self._is_suspected():
             return False
-        if self._has_user_class and not self._is_at_own_snapshot():
-            return False
         valid = self._valid()
         log_bytes = snapshots.uncovered_bytes - (valid.log_bytes if valid is not None else 0)
         return self._app.wants_checkpoint(log_bytes, bytes_min, has_one=valid is not None)
-
-    def _is_at_own_snapshot(self) -> bool:
-        """Return whether this process has made the newest snapshot, and has applied no entry since."""
-        return self._app.copied_index == self._node.snapshots.newest_index == self._node.applier.applied_index
 
     def _begin(self) -> Callable[[], None] | None:
         """Copy the state, and return the function that stores it in any thread; None if that is not possible now."""

@@ -7,7 +7,7 @@ from datetime import timedelta, tzinfo
 from typing import Any, Literal, TypeVar
 
 from geraft.objects.methods import LINK, on_caller
-from geraft.structures.base.name_clashes import warn_of_name_clashes
+from geraft.structures.base.name_clashes import check_name_clashes
 from geraft.structures.collections.caches import Cache, CacheCommands
 from geraft.structures.collections.counters import Counter, CounterCommands
 from geraft.structures.collections.dict_state import DictCommands
@@ -98,28 +98,23 @@ class Structures(
     A subclass of Structures can define its own commands (methods that change data). Inside such a command, a structure
     returns the stored value itself and not a copy, so the command can change the value in place. Likewise, if the
     command stores an object and then changes it before returning, the stored value changes too. These rules also hold
-    for `__init__`, restore() and time_passed(). Queries (methods that only read) get copies. items(), values(), copy()
+    for `__init__` and time_passed(). Queries (methods that only read) get copies. items(), values(), copy()
     and loops over a list always return copies. After a change in place, assign the value to its key again, or else
-    watch() does not report the change. During an upgrade, geraft does not check which of its methods such a command
-    calls. So use a method of a new release only when all members run that release.
-
-    When a command of a subclass ends, geraft copies each stored value that the command has read or written. Afterwards,
-    no attribute or other key refers to the same Python object as a stored value. For a list or dict with 256 or more
-    items, geraft copies only the items that the command has used. This shortcut also works if the large value is nested
-    in one or two smaller dicts. The whole value is still copied if the command iterates over it, removes or moves its
-    items, or keeps a reference to it. The same happens if the command is refused. A command that stores a value of an
-    unsupported type fails and is undone. The command gets such a large value as a subclass of list or dict. Pass
-    copy.deepcopy(value) to functions that need the exact type, such as yaml.safe_dump.
+    watch() does not report the change. The leader logs each built-in command that such a command calls, and
+    the whole of each value that it changes in place. Afterwards, no attribute or other key refers to the same Python
+    object as a stored value. A command that stores a value of an unsupported type fails, and changes nothing. The
+    structures that `__init__` fills are stored with the first write, unless their names exist already. A subclass
+    can't replace snapshot() or a built-in command.
 
     The nodes regularly compare hashes of their structures. This comparison does not cover the attributes that a
-    subclass adds. Two nodes are not compared while their versions of `__init__` create structures with different names,
-    or while a registered type that both use has different fields or members on them.
+    subclass adds. Two nodes are not compared while a registered type that both use has different fields or members on
+    them.
     """
 
     def __init_subclass__(cls, **others: Any) -> None:
         # The check comes first, as the base classes refuse some clashes without naming this cause.
         if LINK not in vars(cls):
-            warn_of_name_clashes(cls, Structures)
+            check_name_clashes(cls, Structures)
         super().__init_subclass__(**others)
 
     @staticmethod

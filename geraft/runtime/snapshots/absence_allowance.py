@@ -73,8 +73,7 @@ class AbsenceAllowance:
 
     def _allowed_bytes(self) -> float:
         newest = self._snapshots.newest
-        has_user_code = self._extension.is_editable or self._extension.is_hidden
-        if newest is None or self.trailing_entries < TRAILING_ENTRIES or has_user_code:
+        if newest is None or self.trailing_entries < TRAILING_ENTRIES or self._extension.is_editable:
             return 0
         free_bytes, reserve_bytes = self._disk.space
         return min(newest.size_bytes, SPARE_SHARE * max(free_bytes - reserve_bytes, 0))

@@ -18,7 +18,6 @@ from geraft.objects.registry import by_kind
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.values import Unserializable, has_part, pack
 from geraft.replicated.layered_dict import seeded
-from geraft.structures.base.copies import copy_value
 
 SMALL_ITEM_BYTES = 4096
 """Maximum size of an item that the limit in bytes never drops, because it may be a session or a counter."""
@@ -43,8 +42,7 @@ def item_bytes(key: Any, value: Any) -> int:
 def measure_items(store: ReplicatedObject, items: Mapping[Any, Any]) -> list[int]:
     """Return the sizes for a write of these items. Within a command, a registered type raises ArgumentRefused."""
     is_in_command = store._geraft_link_or_none() is None and store.context._on_node
-    # has_part can't look into the containers that a command has borrowed, but it can look into their copies.
-    if is_in_command and has_part(copy_value(list(items.values())), lambda part: type(part) in by_kind):
+    if is_in_command and has_part(list(items.values()), lambda part: part.__class__ in by_kind):
         raise ArgumentRefused(
             "a command can't store a dataclass or an enum in a cache with bytes_max, because its size differs between"
             " nodes during a deploy that changes its class: store plain values, or limit the cache with maxsize alone"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from geraft.common.time_limits import time_limits
 from geraft.errors import Refused
@@ -13,6 +13,7 @@ from geraft.objects.methods import command, query
 from geraft.replicated.layered_dict import first_keys
 from geraft.replicated.pending_entries import passed_entries
 from geraft.replicated.query_time import last_entry_age
+from geraft.structures.base.forks import fork_of
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_ttl
 from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
@@ -67,6 +68,11 @@ class CacheState(DictState):
 
     def record_change(self, key: Any) -> None:
         """Do nothing, as a cache has no watches, and item_changes has recorded the key."""
+
+    def fork(self) -> Self:
+        fork = super().fork()
+        fork._totals.large = fork_of(self._totals.large)
+        return fork
 
     def restored(self) -> None:
         super().restored()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, MutableMapping
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from sortedcontainers import SortedList
 
@@ -34,6 +34,12 @@ class SortedSetState(Collection):
         self.scores: dict[Any, Any] = {}
         self._places: dict[Any, SortKey] = {}
         self._order: Any = SortedList()
+
+    def fork(self) -> Self:
+        fork, order = super().fork(), self._order
+        fork._order = SortedList()  # its copy() would sort all items again
+        vars(fork._order).update(_lists=list(map(list, order._lists)), _maxes=list(order._maxes), _len=len(order))
+        return fork
 
     def restored(self) -> None:
         places = ((member, (score, member_order(member), member)) for member, score in self.scores.items())

@@ -1,0 +1,29 @@
+"""The rule for the calls of a user's commands below feature level 8 (docs/internals/hazards.md).
+
+The log has no outcome for such a call. If it runs again, an edited class computes other data, and whatever it keeps in
+a global variable is lost with the next snapshot. A node can detect neither, so the operator has to rule both out.
+"""
+
+from __future__ import annotations
+
+import os
+
+from geraft.errors import ClassEdited
+
+VARIABLE = "GERAFT_ACCEPT_EDITS"
+
+
+def are_old_calls_accepted(class_name: str) -> bool:
+    """Return whether GERAFT_ACCEPT_EDITS names the class."""
+    return class_name in map(str.strip, os.environ.get(VARIABLE, "").split(","))
+
+
+def old_call_error(class_name: str, index: int) -> ClassEdited:
+    """Return the error for an old call in the entry at `index`, which the operator has not accepted."""
+    return ClassEdited(
+        f"entry {index} calls a command of {class_name}, and was written by geraft 0.8.0 or earlier, which stored no"
+        " outcomes. No snapshot includes it. Nothing is lost. Either run the earlier release, stop all writes, and run"
+        " `geraft snapshot` for each node, or make a full backup with it. Or, if the class is unedited since that call"
+        f" and keeps no data in global variables or class attributes, set {VARIABLE}={class_name} once to run the"
+        " calls again. See docs/operations/upgrades.md"
+    )
