@@ -19,6 +19,7 @@ chaos/              Chaos: such a cluster under load and random faults, and a ch
 linearizability.py  recorder of calls, and a checker whether they are linearizable
 models.py           models for the checker: register, key-value store, counter, lock and others
 determinism.py      assert_deterministic: check that the same log gives the same state everywhere
+object_faults.py    the part of that check for a replicated class, whose commands run only once
 objects.py          calls of a replicated object as bytes, for determinism.py and Simulation
 memory.py           MemoryCluster: a replicated object without nodes, on a clock that the test advances
 patience.py         makes geraft's short time limits patient, for slow machines

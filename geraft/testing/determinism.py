@@ -31,7 +31,7 @@ from typing import Any
 from geraft.app import DiskRaftApp, LogTime, MakeSnapshot, RaftApp, needs_copied_snapshots, overrides_time_passed
 from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import ConfigError, Refused, StorageFailed, StorageForeign
-from geraft.objects.calls import describe_call
+from geraft.objects.calls import describe_call, peek_class_name
 from geraft.objects.factory import app_from_factory, open_empty
 from geraft.objects.replicated import ReplicatedObject
 from geraft.simple import MemoryRepository, SimpleRaftApp, overrides_fold, to_raft_app
@@ -67,7 +67,7 @@ class Difference:
 
     entry: number of the entry, from 1. command: the command of that entry.
     changed: the condition that was changed for this replay.
-    what: "reply", "state", "snapshot" (the app raised an exception), or "answer to query 1".
+    what: "reply", "state", "snapshot" (the app raised an exception), "answer to query 1", or "state hash".
     key: the first key that differs, if the states are compared as mappings.
     expected, actual: the values in the reference replay and in this replay, formatted for printing.
     """
@@ -86,6 +86,20 @@ class Difference:
             f"entry {self.entry} ({_shown_command(self.command)}), {self.changed}: the {self.what} differs{where}: "
             f"{self.expected} at first, {self.actual} now"
         )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fault(Difference):
+    """A fault of a replicated class that shows without a second replay.
+
+    what: "outcome", "query" or "snapshot". actual: the description of the fault.
+    """
+
+    changed: str = ""
+    expected: str = ""
+
+    def __str__(self) -> str:
+        return f"command {self.entry} ({_shown_command(self.command)}): {self.actual}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,6 +127,8 @@ class DeterminismResult:
         note = f" ({self.note})" if self.note else ""
         if not self.differences:
             return f"{'deterministic' if self.states else 'inconclusive'}: {tried}{note}"
+        if isinstance(self.differences[0], Fault):
+            return f"faulty: {self.differences[0]}"
         lines = [f"  {one}" for one in self.differences[:SHOWN_MAX]]
         if len(self.differences) > SHOWN_MAX:
             lines.append(f"  and {len(self.differences) - SHOWN_MAX} replays more")
@@ -165,6 +181,13 @@ def check_determinism(
     takes a snapshot with copy_snapshot, or else with fold_snapshot. If the app makes no snapshots, only the replies to
     commands and queries are compared, and `states` in the result is 0.
 
+    The commands of your own ReplicatedObject or subclass of Structures run only on the leader, so they may read clocks
+    and draw random numbers. They run in this process, and the check reports the first of these faults:
+    - A command's changes or its result can't be stored.
+    - A query changes the object.
+    - The class's own snapshot() and restore() lose an attribute on which an answer depends.
+    If the class defines state_hash, the outcomes are then replayed as above, and the hashes are compared.
+
     app_factory: creates an app that shares no file and no global with other apps. It is called often, also in other
     processes, so it must be a module-level class or function, or a string "module:name".
     queries: read requests for process_read. Their answers are compared as well.
@@ -178,11 +201,28 @@ def check_determinism(
     log = [bytes(command) for command in commands]
     if not log:
         raise ConfigError("no commands: there is nothing to replay")
+    located, requests, count = _locate(app_factory), [bytes(query) for query in queries], len(log)
+    run = None
+    if any(map(peek_class_name, log)):
+        from geraft.testing.object_faults import run_commands
+
+        factory = _find(located) if isinstance(app_factory, str) else app_factory
+        run = run_commands(factory, log, requests, _spread(count, CHECKPOINTS_MAX), _time_of)
+    if run is not None:
+        if not run.needs_replays:
+            faults = [
+                Fault(entry=number, command=log[number - 1], what=what, actual=description)
+                for number, what, description in filter(None, [run.fault])
+            ]
+            states = min(count, CHECKPOINTS_MAX)
+            return DeterminismResult(differences=tuple(faults), commands=count, states=states, copies=0, folds=0)
+        log, requests = run.entries, []
     job = {
-        "factory": _locate(app_factory),
+        "factory": located,
         "path": [os.path.abspath(entry) for entry in sys.path],
         "commands": _to_text(log),
-        "queries": _to_text(map(bytes, queries)),
+        "has_outcomes": run is not None,
+        "queries": _to_text(requests),
         "checkpoints": _spread(len(log), CHECKPOINTS_MAX),
         "restores": _spread(len(log) - 1, RESTORES_ONCE_MAX),
     }
@@ -198,7 +238,7 @@ def check_determinism(
     found = (_compare(reference, replay, log, items_of) for replay in replays)
     return DeterminismResult(
         differences=tuple(difference for difference in found if difference),
-        commands=len(log),
+        commands=count,
         states=len(reference["states"]),
         copies=first["copies"],
         folds=first["folds"],
@@ -361,6 +401,11 @@ class _Clock:
 # Replaying, in a process of its own ----------------------------------------------------------------------------------
 
 
+def _time_of(entry: int) -> LogTime:
+    """Return the log's time, which advances by one second for each entry."""
+    return LogTime(float(entry), TIME_ZERO + entry)
+
+
 class _Replica:
     """One instance of the app that applies the log. Its replies are returned as text."""
 
@@ -386,9 +431,8 @@ class _Replica:
         self._copied = 0
 
     def pass_time(self, entry: int) -> None:
-        """Advance the log's time, by one second for each entry."""
         if self.hears_time:
-            self.app.time_passed(LogTime(float(entry), TIME_ZERO + entry), entry)
+            self.app.time_passed(_time_of(entry), entry)
 
     def write(self, command: bytes, entry: int) -> str:
         """Return the reply, or the exception, as text."""
@@ -421,6 +465,13 @@ class _Replica:
     def read(self, query: bytes) -> str:
         try:
             return _encode(self.app.process_read(query))
+        except Exception as error:
+            return f"{_RAISED}{error!r}"
+
+    def state_hash(self, entry: int) -> str:
+        try:
+            made = self.app.state_hash(entry, False)
+            return _encode((made() if callable(made) else made) or b"")
         except Exception as error:
             return f"{_RAISED}{error!r}"
 
@@ -477,6 +528,7 @@ class _Replayer:
     def __init__(self, job: dict[str, Any], directory: Path) -> None:
         self._directory = directory
         self.commands = _from_text(job["commands"])
+        self.has_outcomes: bool = job["has_outcomes"]
         self.queries = _from_text(job["queries"])
         self.checkpoints = set(job["checkpoints"])
         self.restores: list[int] = job["restores"]
@@ -497,7 +549,7 @@ class _Replayer:
             replays.append(self.plain("on a disk that is full at the first attempt", _Replica.write_on_a_full_disk))
             replays += [self.copied_once(entry) for entry in self.restores]
             replays += [self.copied_beside_writes(), *self.folded()]
-            replays += self.without_refused(replays[0])
+            replays += [] if self.has_outcomes else self.without_refused(replays[0])
             if not self.copies and not self.folds:
                 self.note = "; ".join(filter(None, (self.note, "the app made no snapshot itself")))
         return {
@@ -521,6 +573,7 @@ class _Replayer:
         self._clock.reset()
         random.seed(self.surroundings.random_seed)
         replay: dict[str, Any] = {"changed": changed, "entry": 1, "replies": {}, "states": {}, "answers": {}}
+        replay["hashes"] = {}
         try:
             yield replay
         except Exception as error:
@@ -558,6 +611,8 @@ class _Replayer:
 
     def _run_in_process(self, replica: _Replica, entry: int, replay: dict[str, Any]) -> None:
         replay["answers"][entry] = [replica.read(query) for query in self.queries]
+        if self.has_outcomes:
+            replay["hashes"][entry] = replica.state_hash(entry)
 
     def _installed(self, chunks: Iterable[bytes], entry: int) -> _Replica:
         replica = self._new()
@@ -745,6 +800,12 @@ def _compare_entry(
             return ("state", *found)
     if "failure" in replay and replay["entry"] == int(entry):
         return "snapshot", None, "it must be made and installed", f"the app {replay['failure']}"
+    expected, actual = reference["hashes"].get(entry), replay["hashes"].get(entry)
+    if actual is not None and expected is not None:
+        if actual.startswith(_RAISED):
+            return "state hash", None, "state_hash must answer", f"it {actual}"
+        if actual != expected:
+            return "state hash", None, _shown_text(expected), _shown_text(actual)
     pairs = zip(reference["answers"].get(entry, ()), replay["answers"].get(entry, ()), strict=False)
     for number, (expected, actual) in enumerate(pairs, start=1):
         if actual != expected:

@@ -7,7 +7,7 @@ import contextlib
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import pytest
@@ -17,10 +17,15 @@ from wrong_objects import Right
 import geraft
 from geraft.cli.check_app import calls_in, utf8_of
 from geraft.errors import ConfigError, GeraftError
+from geraft.objects.app import ObjectApp
 from geraft.objects.calls import describe_call, pack_batch
+from geraft.objects.history import method_calls
 from geraft.testing.determinism import assert_deterministic, check_determinism
 from geraft.testing.objects import make_up, read_calls, record
 from geraft.testing.simulation import Simulation
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -81,26 +86,69 @@ def test_calls_are_generated_from_annotations() -> None:
         make_up(Vague)
 
 
-@pytest.mark.extended
-def test_correct_object_is_deterministic() -> None:
-    outcome = assert_deterministic(Right, *record(Right, story)[:1], queries=record(Right, story).queries)
-    assert (outcome.commands, outcome.note) == (6, "")
-    assert outcome.folds == 0, "nodes copy it"
+type Cents = int
+type Pair[Item] = tuple[Item, Item]
 
 
-@pytest.mark.extended
+def test_calls_are_generated_from_aliases_and_beside_an_unknown_result_type() -> None:
+    class Till(geraft.ReplicatedObject):
+        @geraft.command
+        def add(self, cents: Cents, names: Pair[str]) -> Sequence[int]:
+            return [cents]
+
+    (call,) = method_calls(make_up(Till).commands[0])
+    cents, names = call.arguments
+    assert (type(cents), list(map(type, names))) == (int, [str, str])
+
+
 @pytest.mark.parametrize(
-    ("factory", "changed", "what", "key"),
+    "factory",
     [
-        (wrong_objects.ReadsTheClock, "another time", "state", "words['a']"),
-        (wrong_objects.KeepsOneListTwice, "each snapshot installed", "reply", None),
-        (wrong_objects.ChangesBeforeItRefuses, "without the commands that it refused", "state", "seen"),
+        Right,
+        wrong_objects.ReadsTheClock,
+        wrong_objects.HasItsOwnFormat,
+        pytest.param(wrong_objects.HasItsOwnHash, marks=pytest.mark.extended),
     ],
-    ids=lambda value: value.__name__ if isinstance(value, type) else None,
 )
-def test_wrong_object_is_detected(factory: Any, changed: str, what: str, key: str | None) -> None:
-    found = check_determinism(factory, record(factory, story).commands).differences
-    assert any(changed in one.changed and (one.what, one.key) == (what, key) for one in found), found
+def test_correct_object_passes(factory: Any) -> None:
+    commands, queries = record(factory, story)
+    outcome = assert_deterministic(factory, commands, queries=queries)
+    assert (outcome.commands, outcome.states, outcome.note) == (6, 6, "")
+
+
+@pytest.mark.parametrize(
+    ("factory", "what", "message"),
+    [
+        (wrong_objects.KeepsOneListTwice, "outcome", "its outcome can't be stored"),
+        (wrong_objects.ReturnsAnIterator, "outcome", "what it returned is lost"),
+        (wrong_objects.ChangesInAQuery, "query", "count is a query, and can't change the object"),
+        (wrong_objects.PopsAHeapInAQuery, "query", "count('a') has changed the object"),
+        (wrong_objects.LosesItsWords, "snapshot", "lose self.words: the answer to LosesItsWords.count('a') is then 0,"),
+        pytest.param(wrong_objects.HashesTheOrderOfASet, "state hash", "hash seed", marks=pytest.mark.extended),
+    ],
+    ids=lambda value: value.__name__ if isinstance(value, type) else "",
+)
+def test_wrong_object_is_detected(factory: Any, what: str, message: str) -> None:
+    commands, queries = record(factory, story)
+    found = check_determinism(factory, commands, queries=queries).differences
+    assert any(one.what == what and message in str(one) for one in found), found
+
+
+def test_lost_attribute_is_detected_by_the_answer_of_a_command() -> None:
+    commands = read_calls(wrong_objects.LosesItsWords, ["add('a')", "add('a')"]).commands
+    assert str(check_determinism(wrong_objects.LosesItsWords, commands)) == (
+        "faulty: command 2 (LosesItsWords.add('a', 1)): snapshot() and restore() lose self.words:"
+        " the answer is then 100, and not 200"
+    )
+
+
+def test_commands_of_a_wrapped_object_run_too() -> None:
+    commands = record(wrong_objects.KeepsOneListTwice, story).commands
+    assert [one.what for one in check_determinism(wrapped, commands).differences] == ["outcome"]
+
+
+def wrapped() -> geraft.RaftApp:
+    return geraft.to_raft_app(ObjectApp(wrong_objects.KeepsOneListTwice))
 
 
 @pytest.mark.extended
@@ -122,7 +170,7 @@ def test_command_line_accepts_the_class(tmp_path: Path) -> None:
     simulated = run("simulate", "--seeds", "1:2", "--app", "wrong_objects:Right", "--commands", "-", input=calls)
     assert "violations 0" in simulated.stdout, simulated.stderr
     wrong = run("check-app", "wrong_objects:KeepsOneListTwice", "--commands", "-", input=calls)
-    assert "not deterministic: 2 commands" in wrong.stdout
+    assert wrong.stdout.startswith("faulty: command 1 (KeepsOneListTwice.add(")
     assert wrong.returncode == 1
 
 

@@ -1,8 +1,13 @@
-"""Replicated objects that are wrong on purpose, and one that is correct."""
+"""Replicated objects that are wrong on purpose, and some that are correct."""
 
 from __future__ import annotations
 
+import heapq
+import pickle
 import time
+import uuid
+from datetime import UTC, datetime
+from typing import Any
 
 import geraft
 from geraft.errors import Refused
@@ -27,28 +32,80 @@ class Right(geraft.ReplicatedObject):
 
 
 class ReadsTheClock(Right):
+    """Correct, as only the leader runs its command."""
+
     @geraft.command
     def add(self, word: str, times: int = 1) -> int:
-        self.words[word] = int(time.time())
-        return 0
+        self.seen.add(f"{uuid.uuid4()} {datetime.now(UTC)}")
+        if times > 8:
+            raise Refused("too many")
+        self.words[word] = time.time_ns()
+        return self.words[word]
+
+
+class HasItsOwnFormat(ReadsTheClock):
+    """Correct, although a restore drops `latest`."""
+
+    @geraft.command
+    def add(self, word: str, times: int = 1) -> int:
+        self.latest = word
+        return super().add(word, times)
+
+    def snapshot(self) -> bytes:
+        return pickle.dumps((self.words, self.seen))
+
+    def restore(self, snapshot: bytes) -> None:
+        self.words, self.seen = pickle.loads(snapshot)
+
+
+class HasItsOwnHash(ReadsTheClock):
+    """Correct."""
+
+    def state_hash(self, anew: bool) -> bytes:
+        return repr(sorted(self.seen)).encode()
+
+
+class HashesTheOrderOfASet(Right):
+    def state_hash(self, anew: bool) -> bytes:
+        return repr(list(self.seen)).encode()
 
 
 class KeepsOneListTwice(Right):
-    """Holds one list in two places, which become two lists after a restart."""
+    @geraft.command
+    def add(self, word: str, times: int = 1) -> int:
+        self.all = self.latest = [word]
+        return times
 
+
+class ReturnsAnIterator(Right):
+    @geraft.command
+    def add(self, word: str, times: int = 1) -> Any:
+        return iter(word)
+
+
+class ChangesInAQuery(Right):
+    @geraft.query
+    def count(self, word: str) -> int:
+        return self.words.pop(word)
+
+
+class PopsAHeapInAQuery(Right):
     def __init__(self) -> None:
         super().__init__()
-        self.all: list[str] = []
-        self.latest = self.all
+        self.heap = [1, 2]
 
-    @geraft.command
-    def add(self, word: str, times: int = 1) -> int:
-        self.latest.append(word)
-        return len(self.all)
+    @geraft.query
+    def count(self, word: str) -> int:
+        return heapq.heappop(self.heap)
 
 
-class ChangesBeforeItRefuses(Right):
-    @geraft.command
-    def add(self, word: str, times: int = 1) -> int:
-        self.seen.add(word)
-        raise Refused("no")
+class LosesItsWords(Right):
+    def snapshot(self) -> bytes:
+        return pickle.dumps(self.seen)
+
+    def restore(self, snapshot: bytes) -> None:
+        self.seen = pickle.loads(snapshot)
+
+    @geraft.query
+    def count(self, word: str) -> int:
+        return self.words.get(word, 0)

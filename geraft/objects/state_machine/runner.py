@@ -21,7 +21,7 @@ from geraft.objects.state_machine.failures import describe_failure, shorten
 from geraft.objects.state_machine.live_object import LiveObject
 from geraft.objects.state_machine.method_table import MethodTable
 from geraft.objects.state_machine.working_copy import AttributeCopy, OwnFormatCopy, Run, WorkingCopy
-from geraft.objects.values import ClassMismatch, Malformed, Unserializable, unpack
+from geraft.objects.values import ClassMismatch, Malformed, Unserializable, pack_new, unpack
 from geraft.threads.signal_handlers import raised_by_signal_handler
 
 log = Logger(__name__)
@@ -68,6 +68,8 @@ class Runner:
         self._owner = owner_code(live.name)
         self._expects_refusals = False
         """Whether the last batch had a call that raised."""
+        self.why_unstorable = ""
+        """The message about the last run whose changes could not be stored, for `geraft check-app`."""
         self.drop_copy()
 
     def drop_copy(self) -> None:
@@ -275,14 +277,15 @@ class Runner:
         elif isinstance(error, Unserializable):
             message = shorten(f"{name} has changed nothing, as its outcome can't be stored: {error}")
         else:
-            message = describe_failure(name, error)
+            return _Failure(pack_failure(FAILED, describe_failure(name, error), place))
+        self.why_unstorable = message
         return _Failure(pack_failure(FAILED, message, place))
 
 
 def _invoke(call: Call, view: Any) -> bytes:
     method, arguments = call
     type(view)._geraft_check(view, method, arguments)
-    return pack_result(method, method.run(view, *arguments))
+    return pack_result(method, method.run(view, *arguments), pack_new)
 
 
 def _checked(deadline: Any) -> float | None:
