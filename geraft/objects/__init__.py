@@ -30,6 +30,9 @@ old_data/       opens the data of releases whose nodes all ran these commands
 stored_log      reads the commands in the log of a starting node
 name_guard      NameGuard: refuses the data of a class with another name
 default_hash    the state hash of a class that defines none
+zones           the encoding of times with a named zone
+lazy_types      finds a registered type behind a lazy import
+added_fields    finds stored dataclasses that lack a field without a fixed default
 omitted         log entries that an operator excludes on all nodes, as no node can apply them
 factory         creates the app for a node, and the object for a caller
 snapshots       serialisation of the object's state

@@ -29,23 +29,10 @@ WAITING_BYTES_MAX = 16 * 1024 * 1024
 answered."""
 
 
-_first_callers: dict[int, object] = {}
-"""A token of the call that has logged the warning of warn_if_daemonic, by process id. setdefault() needs no lock."""
-
-
-def warn_if_daemonic(name: str) -> None:
-    """Log a warning, once per process, in a daemonic child of multiprocessing. name: the name of the command."""
+def _is_daemonic() -> bool:
+    """Return whether this is a daemonic child of multiprocessing, which its parent may terminate at any time."""
     current_process = getattr(sys.modules.get("multiprocessing"), "current_process", None)
-    if current_process is None or not current_process().daemon:
-        return
-    token = object()
-    if _first_callers.setdefault(os.getpid(), token) is token:
-        log.warning(
-            "%s.later() was called in the daemonic process %s. Calls that are not sent yet are lost when its parent"
-            " terminates it, as at the end of `with Pool()`. Call get() on each future before the task returns",
-            name,
-            current_process().name,
-        )
+    return current_process is not None and bool(current_process().daemon)
 
 
 class _QueuedCall(NamedTuple):
@@ -87,6 +74,7 @@ class BatchSender:
         self._answered_at = 0.0
         self._abandoned: CommandFuture[Any] | None = None
         """The last call for which finish() has ceased to wait."""
+        self._is_daemonic = _is_daemonic()
         self.pid = os.getpid()
         """The id of the process that created the sender. A forked child can't use it, as it lacks the thread."""
         register_sender(self)
@@ -94,14 +82,19 @@ class BatchSender:
     def send(
         self, name: str, call: bytes, confirm: Callable[[], bytes], recorded: RecordedWrite | None = None
     ) -> CommandFuture[Any]:
-        """Queue a call, and return its future. ClusterLink.send describes the arguments."""
+        """Queue a call, and return its future. ClusterLink.send describes the arguments.
+
+        In a daemonic process, this waits for the call: the end of `with Pool()` would not let the process send it.
+        """
         later: CommandFuture[Any] = CommandFuture(name)
         later._recorded = recorded
         size_bytes = len(call)
         self._queued_bytes += size_bytes
         self._calls.append(_QueuedCall(call, confirm, later))
         self._start_thread()
-        if self._queued_bytes - self._ended_bytes > WAITING_BYTES_MAX:
+        if self._is_daemonic:
+            later.wait()
+        elif self._queued_bytes - self._ended_bytes > WAITING_BYTES_MAX:
             with suppress(IndexError):
                 self._calls[0].later.wait(self._timeout_seconds)
         return later

@@ -29,6 +29,7 @@ from geraft.objects.values import (
     Malformed,
     find_member,
     flat_by_code,
+    flat_without_zones,
     make_container,
     pack,
     parts_of_all,
@@ -49,7 +50,7 @@ CONTAINERS_MAX = 2_000_000
 """Maximum number of containers (lists, dicts, sets and the like) in a call. An empty one takes one byte in the call,
 but about a hundred in memory.
 """
-_OF_TEXT = frozenset({2, 3, 4})
+_OF_TEXT = frozenset({2, 3, 4, 8, 9})
 """The codes of the MessagePack extensions for dates and times. Python randomises the hashes of these types, as it
 does for text."""
 LARGE_CONTAINERS = {deque: 10}
@@ -86,9 +87,13 @@ def check_lengths(packed: bytes) -> None:
 
 
 class BoundedReader:
-    """Decodes the parts of one call. Raises TooCostly, and the errors of values.unpack."""
+    """Decodes the parts of one call. Raises TooCostly, and the errors of values.unpack.
 
-    def __init__(self) -> None:
+    has_zones: False below feature level 8, where a call with a named time zone is malformed, as it is for 0.8.0.
+    """
+
+    def __init__(self, has_zones: bool = True) -> None:
+        self._has_zones = has_zones
         self._level = 0
         self._containers = CONTAINERS_MAX
         self._hashed: dict[int, bytes | set[bytes]] = {}
@@ -98,7 +103,7 @@ class BoundedReader:
     def unpack(self, packed: bytes) -> Any:
         """Decode a part of the call, like values.unpack."""
         if len(packed) <= UNCHECKED_BYTES_MAX:
-            return unpack_call(packed)
+            return unpack_call(packed, self._has_zones)
         check_lengths(packed)
         self._level = 0
         try:
@@ -128,7 +133,7 @@ class BoundedReader:
         return container
 
     def _read_extension(self, code: int, packed: bytes) -> Any:
-        back = flat_by_code.get(code)
+        back = (flat_by_code if self._has_zones else flat_without_zones).get(code)
         if back is not None:
             if code == INTEGER and len(packed) > INTEGER_BYTES_MAX:
                 raise TooCostly(f"an integer of more than {INTEGER_BYTES_MAX:,} bytes")

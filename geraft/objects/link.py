@@ -16,6 +16,7 @@ from geraft.calls.timeouts import name_limit
 from geraft.calls.waiting_writes import waiting_writes
 from geraft.calls.web_requests import is_in_request
 from geraft.common.time_limits import time_limits
+from geraft.common.versions import OUTCOMES_LEVEL
 from geraft.errors import (
     AnswerLost,
     ArgumentRefused,
@@ -27,7 +28,7 @@ from geraft.errors import (
     Refused,
 )
 from geraft.objects.abilities import ability_for
-from geraft.objects.batch_sender import BatchSender, warn_if_daemonic
+from geraft.objects.batch_sender import BatchSender
 from geraft.objects.calls import (
     CLUSTER_LEVEL,
     pack_batch,
@@ -95,6 +96,8 @@ class _SharedLink:
         """For each command, the time until which calls skip ClusterLink.require(), which looks for a process that
         supports the command."""
         self.kept: dict[str, Any] = {}
+        self.has_zones = False
+        """Whether the cluster's feature level is known to allow named time zones."""
         self._session: Any = None
 
     def session(self) -> Any:
@@ -259,11 +262,9 @@ class ClusterLink:
         recorded: the record of the call in its web request, which gets the outcome.
         """
         with fork_lock():
-            sender = earlier = self._sender
+            sender = self._sender
             if sender is None or sender.pid != os.getpid():
                 sender = self._sender = BatchSender(self._shared.cluster, self._writer, self.call_seconds)
-        if sender is not earlier:
-            warn_if_daemonic(name)  # outside the lock, as a log handler may block
         return sender.send(name, call, confirm, recorded)
 
     def seal(self, method: Method[..., Any]) -> bytes:
@@ -293,6 +294,21 @@ class ClusterLink:
         """
         require = getattr(self._shared.cluster, "require_ability", None)
         return require is not None and bool(require(ability_for(method, count), self.call_seconds))
+
+    def require_zones(self) -> None:
+        """Raise FeatureLevelTooLow unless all members can decode a value with a named time zone."""
+        if self._shared.has_zones:
+            return
+        try:
+            (level,) = self._ask(pack_method_check([CLUSTER_LEVEL]), "linearizable")
+            self._shared.has_zones = level >= OUTCOMES_LEVEL
+        except (TypeError, ValueError) as error:
+            raise self._wrong_app_error(error) from None
+        if not self._shared.has_zones:
+            raise FeatureLevelTooLow(
+                f"a call with a named time zone has changed nothing: {why_level_too_low(OUTCOMES_LEVEL, level)}."
+                " Until then, pass value.astimezone(UTC)"
+            )
 
     def _choose_form(
         self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
@@ -431,6 +447,7 @@ class RemoteCommand(CommandCall[P, R]):
         self._method = method
         self._sealed = link.seal(method)
         self._known = link.known
+        self._on_zone = link.require_zones
         self.__doc__ = method.__doc__
         self.__name__ = method.attribute
         self.__signature__ = method.signature
@@ -452,12 +469,12 @@ class RemoteCommand(CommandCall[P, R]):
             waiting.before_command(self._method.name)
 
     def _pack(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        return pack_call(self._sealed, self._method, self._method.bind(args, kwargs))
+        return pack_call(self._sealed, self._method, self._method.bind(args, kwargs), self._on_zone)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         method = self._method
         arguments = args if len(args) == method.positional and not kwargs else method.bind(args, kwargs)
-        call = pack_call(self._sealed, method, arguments)
+        call = pack_call(self._sealed, method, arguments, self._on_zone)
         if self._sealed not in self._known:
             call = self._pack_supported(call, args, kwargs)
         self._send_waiting_writes()
@@ -527,6 +544,7 @@ class RemoteQuery(QueryCall[P, R]):
         try:
             answer = self._read(request)
         except ReadFailed:
+            pack_call(self._sealed, method, method.bind(args, kwargs), self._link.require_zones)  # names that cause
             if not self._link.require(method, method.count_given(args, kwargs)):
                 raise
             answer = self._read(request)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from enum import Enum
 from typing import Any, NamedTuple, TypeVar, overload
@@ -12,6 +13,7 @@ from zlib import crc32
 from geraft.errors import ConfigError
 
 Kind = TypeVar("Kind", bound=type)
+_CONSTANT_FACTORIES = dataclasses.MISSING, list, dict, set, frozenset, tuple, deque, OrderedDict, Counter
 
 
 class Registered(NamedTuple):
@@ -30,6 +32,8 @@ by_kind: dict[type, Registered] = {}
 by_name: dict[str, Registered] = {}
 used_names: set[str] = set()
 """The names of the types of which this process has encoded or decoded a value. Each stored value is among these."""
+with_factories: dict[str, Registered] = {}
+"""The dataclasses in by_name that have a default_factory which may give differing values."""
 observers: WeakSet[Any] = WeakSet()
 """Objects whose method on_type_registered() is called after each registration."""
 
@@ -54,7 +58,7 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
     rename the class.
 
     Each process that uses the object has to register the class. A dataclass is stored as its fields, and restored
-    without calling __init__ or __post_init__; a field that is added later needs a default.
+    without calling __init__ or __post_init__; a field that is added later needs a default that is always the same.
 
     Raises ConfigError if the class is neither a dataclass nor an enum, or if another class is already registered under
     the name.
@@ -99,6 +103,11 @@ def _register(kind: Any, name: str) -> Any:
         except TypeError as error:
             raise ConfigError(f"{_place(kind)} can't be restored from its fields alone: {error}") from None
     by_kind[kind] = by_name[name] = Registered(kind, name, fields)
+    with_factories.pop(name, None)
+    if dataclasses.is_dataclass(kind) and any(
+        field.default_factory not in _CONSTANT_FACTORIES for field in dataclasses.fields(kind)
+    ):
+        with_factories[name] = by_name[name]
     if taken is not None:  # values of the earlier class equal none of this one
         decoded_schemas.clear()
         decoded_members.clear()

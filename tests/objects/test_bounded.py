@@ -55,6 +55,12 @@ def call(name: str, *arguments: Any) -> bytes:
     return pack([seal_method("Shelf", Shelf._geraft_methods[name]), *arguments])
 
 
+def app_for_old_calls() -> ObjectApp:
+    app = ObjectApp(Shelf)
+    app.accept_old_calls()
+    return app
+
+
 COSTLY = {
     "dict": dict.fromkeys(EQUAL, 0),
     "set": set(EQUAL),
@@ -71,7 +77,7 @@ COSTLY = {
 
 @pytest.mark.parametrize("name", COSTLY)
 def test_quadratic_arguments_are_refused_from_feature_level_2_on(name: str) -> None:
-    app = ObjectApp(Shelf)
+    app = app_for_old_calls()
     command = call("put", COSTLY[name])
     assert read_answer(app.process_write(command, 1)) == 1, "as all releases do it before"
     app.feature_level_raised(2)
@@ -80,6 +86,14 @@ def test_quadratic_arguments_are_refused_from_feature_level_2_on(name: str) -> N
     assert read_answer(app.process_write(call("put", 0), 3)) == 2
     with pytest.raises(ReadFailed):
         app.process_read(call("has", COSTLY[name]))
+
+
+@pytest.mark.parametrize("name", COSTLY)
+def test_leader_does_not_run_a_call_with_quadratic_arguments(name: str) -> None:
+    cluster = MemoryCluster(Shelf)
+    with pytest.raises(Refused, match=r"one hash|an integer of more"):
+        cluster.apply(call("put", COSTLY[name]))
+    assert cluster.object().put(0) == 1
 
 
 def test_costly_arguments_are_refused_before_the_write() -> None:
@@ -110,7 +124,7 @@ def test_ordinary_values_pass_the_limits() -> None:
 @pytest.mark.parametrize("level", [1, 2])
 @pytest.mark.parametrize("wrong", [b"\x91" * 100_000 + b"\xc0", b"\xdd\x00\xff\xff\xff" * 1000, b"\xff" * 5000, b""])
 def test_invalid_calls_of_any_size_are_refused(level: int, wrong: bytes) -> None:
-    app = ObjectApp(Shelf)
+    app = app_for_old_calls()
     app.feature_level_raised(level)
     with pytest.raises(Refused, match="no command of a Shelf"):
         app.process_write(wrong, 1)
@@ -134,7 +148,7 @@ def test_number_of_containers_is_limited() -> None:
 
 
 def test_results_of_a_batch_have_a_size_limit() -> None:
-    app = ObjectApp(Shelf)
+    app = app_for_old_calls()
     app.feature_level_raised(2)
     app.process_write(call("put", "x" * MIB), 1)
     outcomes = read_answer(app.process_write(pack_batch([call("last")] * 100), 2))
@@ -144,7 +158,7 @@ def test_results_of_a_batch_have_a_size_limit() -> None:
 
 def test_replay_applies_the_rules_of_the_feature_level_of_each_entry() -> None:
     """To undo a failed command, the state is restored from its last copy, and later commands are repeated."""
-    app = ObjectApp(Shelf)
+    app = app_for_old_calls()
     app.process_write(call("put", set(EQUAL)), 1)
     app.feature_level_raised(2)
     app.process_write(call("put", 1), 2)

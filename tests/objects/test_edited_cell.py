@@ -13,6 +13,7 @@ import pytest
 
 import geraft
 from geraft.objects.class_outline import edited_names, outline_of
+from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
@@ -43,7 +44,7 @@ class Bank(Base):
     notes: list = dataclasses.field(default_factory=lambda: ["new"])
     RATE = decimal.Decimal("1.5")
     FEES = {"wire": [1, float("nan")], "free": {"a", "b"}}
-    LIMIT = Limit(900)
+    LIMITS = 900, Limit(1)
     LOCK = threading.Lock()
 
     class Tier(enum.Enum):
@@ -110,9 +111,7 @@ def open_node(tmp_path: Path) -> Callable[..., Any]:
         ("int = 0", "int = 1", ["__init__", "cents"]),
         ('"new"', '"old"', ["__init__"]),
         ("1.5", "1.6", ["RATE"]),
-        ('"b"', '"c"', ["FEES"]),
-        ("900", "901", ["LIMIT"]),
-        ('"gold"', '"golden"', ["Tier"]),
+        ("900", "901", ["LIMITS"]),
         ("scaled(2)", "scaled(3)", ["bonus"]),
         ("factor *", "factor +", ["bonus"]),
         ("11", "21", ["bonus"]),
@@ -126,7 +125,7 @@ def test_outlines_differ_in_the_edited_attributes(root: str, old: str, new: str,
     assert edited_names(outline_of(run_cell(cell)), outline_of(run_cell(cell.replace(old, new), "<cell 2>"))) == names
 
 
-def test_outline_skips_lazy_large_and_cyclic_values() -> None:
+def test_outline_skips_lazy_mutable_and_cyclic_values() -> None:
     reads: list[str] = []
 
     class Lazy:
@@ -135,8 +134,12 @@ def test_outline_skips_lazy_large_and_cyclic_values() -> None:
 
     cycle: list[Any] = []
     cycle.append(cycle)
-    kind = type("Odd", (), {"lazy": Lazy(), "cycle": cycle, "large": [0] * 10_000})
-    assert outline_of(kind) == {"lazy": [("Lazy", None)], "cycle": [None], "large": [None]}
+
+    def again() -> Any:
+        return again
+
+    outline = outline_of(type("Odd", (), {"lazy": Lazy(), "cycle": cycle, "again": again}))
+    assert (outline["lazy"], outline["cycle"], len(outline["again"])) == ([("Lazy",)], [("list",)], 1)
     assert reads == []
 
 
@@ -151,13 +154,24 @@ def test_open_warns_until_the_earlier_node_is_stopped(open_node: Any, caplog: py
     assert reports(caplog) == []
 
 
-def test_class_attribute_that_a_command_changes_is_no_edit(open_node: Any, caplog: pytest.LogCaptureFixture) -> None:
-    cell = CELL.replace("self.cents += cents", "self.FEES[note] = cents")
-    kind = run_cell(cell)
-    with open_node(kind) as bank:
-        bank.deposit(500)
-        with open_node(kind), open_node(run_cell(cell)):
+def test_class_attribute_that_the_program_changes_is_no_edit(open_node: Any, caplog: pytest.LogCaptureFixture) -> None:
+    kind = run_cell(CELL)
+    with open_node(kind):
+        kind.FEES["card"] = kind.RATE = 2
+        with open_node(kind), open_node(run_cell(CELL)):
             assert reports(caplog) == []
+
+
+def test_database_url_beside_an_open_node_is_no_edit(
+    open_node: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    sqlalchemy = pytest.importorskip("sqlalchemy")
+    with open_node(Structures):
+        engine = sqlalchemy.create_engine(f"sqlite+geraft://{tmp_path / 'n1'}")
+        with engine.begin() as connection:
+            connection.exec_driver_sql("CREATE TABLE stock (item TEXT)")
+        engine.dispose()
+    assert reports(caplog) == []
 
 
 def test_open_warns_of_an_edited_simple_app(open_node: Any, caplog: pytest.LogCaptureFixture) -> None:

@@ -137,28 +137,34 @@ def test_failed_future_is_logged_unless_it_was_read(caplog: pytest.LogCaptureFix
 
 
 CHILDREN = """
-import multiprocessing
+import multiprocessing, threading
+from geraft.objects.command_future import CommandFuture
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
+awaited, wait = threading.Event(), CommandFuture.wait
+CommandFuture.wait = lambda *args: awaited.set() or wait(*args)
+
+class Cluster(MemoryCluster):
+    def apply(self, command, timeout_seconds=0.0):
+        awaited.wait()  # so a call is done only if its caller has waited for it
+        return super().apply(command)
+
 def work():
-    for _ in range(2):
-        Structures.over(MemoryCluster(Structures)).delete.later("orders").get()
+    awaited.clear()
+    future = Structures.over(Cluster(Structures)).dict_increase.later("counts", "orders", 1)
+    print(future.done, future.get(), flush=True)
 
 context = multiprocessing.get_context("fork")
 work()
 child = context.Process(target=work)
 child.start()
 child.join()
-with context.Pool(1, maxtasksperchild=2) as pool:
-    for _ in range(3):
-        pool.apply(work)
+with context.Pool(1) as pool:
+    pool.apply(work)
 """
 
 
-def test_first_call_in_each_daemonic_child_warns() -> None:
+def test_call_is_awaited_only_in_a_daemonic_child() -> None:
     result = run_script(CHILDREN, python_path=[])
-    assert result.returncode == 0, result.stderr
-    assert [line.partition(". ")[0] for line in result.stderr.splitlines() if "later()" in line] == [
-        f"delete.later() was called in the daemonic process ForkPoolWorker-{number}" for number in (2, 3)
-    ]
+    assert (result.returncode, result.stdout.splitlines()) == (0, ["False 1", "False 1", "True 1"]), result.stderr

@@ -78,7 +78,7 @@ class Depositor:
 
 
 offsets = st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
-zones = st.none() | offsets
+zones = st.none() | offsets | st.just(timezone(timedelta(hours=1), "CET"))
 keys = (
     st.none()
     | st.booleans()
@@ -127,11 +127,11 @@ def test_values_are_restored_unchanged(value: Any) -> None:
     assert pack(again) == packed
 
 
-def test_datetime_keeps_its_utc_offset_without_the_zone_name() -> None:
+def test_datetime_keeps_its_zone_and_its_fold() -> None:
     moment = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
     again = unpack(pack(moment))
     assert again == moment
-    assert again.tzinfo == timezone(timedelta(hours=2))
+    assert again.tzinfo is moment.tzinfo
     assert unpack(pack(datetime(2026, 10, 25, 2, 30, fold=1))).fold == 1
     assert unpack(pack(datetime(2026, 7, 1, tzinfo=UTC))).tzinfo is UTC
 
@@ -309,6 +309,7 @@ def forget(name: str) -> None:
     """Remove the class, as in a process that has not loaded its module."""
     kind = registry.by_name.pop(name).kind
     registry.by_kind.pop(kind)
+    registry.with_factories.pop(name, None)
     values.decoded_members.clear()
     values.decoded_schemas.clear()
 

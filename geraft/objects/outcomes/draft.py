@@ -14,7 +14,7 @@ from typing import Any
 from geraft.objects.outcomes.entries import CLEAR, DELETE, SET, SPLICE
 from geraft.objects.outcomes.opened import MISSING, OpenedValues, Watch, working_copy_of
 from geraft.objects.outcomes.sealed import MUTATORS, SCALARS, fields_of, is_record, put, splice
-from geraft.objects.values import CALL_LEVELS_MAX, Unserializable, pack, pack_new, parts_of, unpack
+from geraft.objects.values import CALL_LEVELS_MAX, Unserializable, check_new, pack, parts_of, unpack
 
 DEPTH_MAX = 128
 """Maximum nesting of an attribute. It leaves room for an argument of the maximum depth within other containers."""
@@ -60,9 +60,10 @@ class Draft:
 
     def _log(self, operation: int, path: list[Any], key: Any = None, value: Any = None) -> Any:
         """Encode a change, and return its value as the working copy must hold it."""
-        self._changes.append(packed := pack_new([operation, path, key, value]))
+        self._changes.append(packed := pack([operation, path, key, value]))
         if type(value) in SCALARS and type(key) in _SIMPLE_KEYS and _SIMPLE_KEYS.issuperset(map(type, path)):
             return value
+        check_new([key, value])
         _, decoded_path, decoded_key, decoded = unpack(packed)
         if (decoded_path, decoded_key) != (path, key):
             raise Unserializable("it uses a key that does not equal its copy, such as NaN: choose another key")

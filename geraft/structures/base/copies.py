@@ -4,20 +4,27 @@ original. value_sharing.py decides which values the command of a subclass gets a
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
 from geraft.errors import ArgumentRefused
-from geraft.objects.values import Malformed, Unserializable, pack, unpack
+from geraft.objects.values import Malformed, Unserializable, pack_new, pack_without_zones, unpack
 
 IMMUTABLE = frozenset({type(None), bool, int, str, bytes, date, timedelta, UUID})
 """Types whose values need no copy.
 
-datetime is not listed, because a snapshot drops its time zone. float is not listed, because a NaN that is used as a key
-matches only the identical object, and not its copy.
+datetime is not listed, because not every time zone can be stored. float is not listed, because a NaN that is used as a
+key matches only the identical object, and not its copy.
 """
+is_old_call = ContextVar("is_old_call", default=False)
+"""Whether a user's command below feature level 8 is replayed. Its copies lose their zones and types, as they did."""
+
+
+def _copy(value: Any) -> Any:
+    return unpack((pack_without_zones if is_old_call.get() else pack_new)(value))
 
 
 def needs_copy(value: Any) -> bool:
@@ -37,7 +44,7 @@ def copy_value(value: Any) -> Any:
     if type(value) is list and IMMUTABLE.issuperset(map(type, value)):
         return value.copy()
     try:
-        return unpack(pack(value)) if needs_copy(value) else value
+        return _copy(value) if needs_copy(value) else value
     except Unserializable, Malformed:
         return value
 
@@ -48,6 +55,6 @@ def copy_argument(value: Any) -> Any:
         return value.copy()
     try:
         # Snapshots and hashes put a value into up to four containers, which count towards the limit of nesting.
-        return unpack(pack([[[[value]]]]))[0][0][0][0] if needs_copy(value) else value
+        return _copy([[[[value]]]])[0][0][0][0] if needs_copy(value) else value
     except (Unserializable, Malformed) as error:
         raise ArgumentRefused(f"a structure can't hold this value: {error}") from None

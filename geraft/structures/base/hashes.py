@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import fields, is_dataclass
-from datetime import UTC, datetime, time
+from datetime import datetime, time, timedelta
 from decimal import Decimal
 from itertools import islice
 from typing import Any, NamedTuple
@@ -20,7 +20,7 @@ MISSING = object()
 EXACT_BELOW = 2**128
 """Threshold from which integers are hashed as floats. The limit is needed because a Decimal may have millions of
 digits."""
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+EPOCH = datetime(1970, 1, 1)
 HASHED_ITEMS_MAX = 1000
 """Maximum number of items that are hashed in a list or in a queue of waiting claims.
 
@@ -123,9 +123,9 @@ def _as_key(key: Any) -> Any:
     if type(key) is frozenset:
         return sorted(pack(_as_key(member)) for member in key)
     if type(key) in (datetime, time):
-        moment = key if type(key) is datetime else datetime.combine(EPOCH, key)
-        is_naive = moment.utcoffset() is None
-        return [is_naive, moment - (EPOCH.replace(tzinfo=None) if is_naive else EPOCH)]
+        offset, naive = key.replace(fold=0).utcoffset(), key.replace(tzinfo=None)  # both folds are the same key
+        moment = naive if type(key) is datetime else datetime.combine(EPOCH, naive)
+        return [offset is None, moment - EPOCH - (offset or timedelta(0))]
     if is_dataclass(key):
         return {field.name: _as_key(getattr(key, field.name)) for field in fields(key) if field.compare}
     return key

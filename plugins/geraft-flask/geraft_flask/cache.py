@@ -34,7 +34,7 @@ from geraft.errors import CommandTooLarge, ConfigError
 from geraft.frameworks.fills import FillingCache, FillReadingCache
 from geraft.frameworks.site_cache import SiteCache, add_up, log_too_large
 from geraft.objects.registry import by_kind
-from geraft.objects.values import Unserializable, pack
+from geraft.objects.values import Unserializable, check_new, pack
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import call_store, checked_ttl, without_stale_reads
@@ -433,13 +433,14 @@ def _unpickled(items: _Items, key: str, signed: Any) -> Any:
 
 
 def _plain_copy(value: Any) -> Any:
-    """Return the value converted to plain types by _to_storable; None if the cluster can't store the result."""
+    """Return the value converted to plain types by _to_storable; None if not every cluster can store the result."""
     try:
         copy = _to_storable(value, False)
         pack(copy)
+        _, has_zone = check_new([copy])
     except Unserializable, RecursionError:
         return None
-    return copy
+    return None if has_zone else copy  # a named time zone would fail the request during an upgrade from 0.8.0
 
 
 # The plain form -------------------------------------------------------------------------------------------------------

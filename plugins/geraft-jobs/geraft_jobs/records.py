@@ -23,7 +23,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 import msgpack
 
 from geraft.errors import NothingHappened, OutcomeUnknown, WrongKind
-from geraft.objects.values import pack
+from geraft.objects.values import Undecoded, pack
 from geraft.structures import Dict, Queue, Structures, Transaction
 from geraft.structures.queueing.task_support import SPARE_ATTEMPTS
 
@@ -182,8 +182,8 @@ class Records:
                 return False
             if _result_in(results := transaction.dict(self.results.name), id):
                 del results[id]
-            # Without a hook, values of registered classes stay ExtType, which is packed to the same bytes again.
-            call: TaskCall = msgpack.unpackb(failure["call"], strict_map_key=False)
+            # This process may lack the registered classes of the arguments.
+            call: TaskCall = msgpack.unpackb(failure["call"], strict_map_key=False, ext_hook=Undecoded)
             self._put(transaction, failure["queue"], {**call, "failures": 0}, 0)
             return True
 
