@@ -8,6 +8,7 @@ import random
 import re
 import subprocess
 import sys
+import uuid
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -21,9 +22,11 @@ from geraft.calls.requests import CallKind, Consistency, RemoteCall
 from geraft.common.time_limits import TimeLimits
 from geraft.core import raft as core
 from geraft.core import reads, transfer
+from geraft.objects.app import ObjectApp
 from geraft.objects.snapshots import items_of
 from geraft.runtime.loop.callers import PendingReads
-from geraft.testing.objects import record
+from geraft.structures import Structures
+from geraft.testing.objects import read_calls, record
 from geraft.testing.simulation import Faults, Simulation, SimulationFailed
 from geraft.testing.simulation.mail import SimulatedMail
 
@@ -264,6 +267,34 @@ def test_items_expire_at_the_same_entry_on_all_nodes(quiescent: bool) -> None:
         simulation = Simulation(seed, seconds=8, app_factory=Seats, commands=commands, quiescent=quiescent).run()
         apps = [server.app_under_test for server in simulation.servers.values() if server.app_under_test is not None]
         assert any(items_of(app.snapshot())["freed"] for app in apps)
+
+
+class Orders(Structures):
+    def __init__(self) -> None:
+        super().__init__()
+        self.names: list[str] = []
+        self.dict("stock")["nails"] = 1000
+
+    @geraft.command
+    def order(self, count: int) -> str:
+        self.names.append(uuid.uuid4().hex)
+        self.dict("stock").incr("nails", -count)
+        if count > 1:
+            raise geraft.Refused("too many")
+        return self.names[-1]
+
+
+@pytest.mark.slow
+def test_command_of_an_object_runs_once_for_all_nodes() -> None:
+    """So it need not be deterministic, and its refusal keeps no change."""
+    commands = read_calls(Orders, ["order(1)", "order(2)", "dict_increase('stock', 'screws', 1)"]).commands
+    simulation = Simulation(1, seconds=3, app_factory=Orders, commands=commands).run()
+    for server in simulation.servers.values():
+        assert server.app_under_test is not None
+        app = ObjectApp(Orders)
+        app.restore(server.app_under_test.snapshot())
+        orders = app._live.state
+        assert 0 < len(set(orders.names)) == 1000 - orders.dict("stock")["nails"]
 
 
 @pytest.mark.slow

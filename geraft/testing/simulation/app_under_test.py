@@ -1,6 +1,7 @@
 """Runs a user's state machine in a simulated cluster, and compares its replies and states between the servers.
 
-The commands of the state machine are attached to the simulation's own writes.
+The commands of the state machine are attached to the simulation's own writes. A command of a replicated object runs
+only on the first server that applies its write, and the other servers apply its outcome.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ import random
 import weakref
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from geraft.app import DiskRaftApp, LogTime
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.invariants import InvariantBroken
 from geraft.errors import Refused
-from geraft.objects.factory import app_from_factory, open_empty
+from geraft.objects.app import ObjectApp
+from geraft.objects.factory import app_from_factory, object_class_of, open_empty
 from geraft.simple import SimpleRaftApp, overrides_fold
 from geraft.testing.determinism import ItemsOf, compare_states, reader_of_states
 
@@ -76,7 +79,12 @@ def simple_app_of(factory: AppFactory) -> Any:
 
 
 class Judge(Protocol):
-    """Compares the replies and states of the app on one server with those on the other servers."""
+    """Compares the replies and states of the app on one server with those on the other servers.
+
+    entries: what the first server has logged for each index and call of a replicated object; None stands for time.
+    """
+
+    entries: dict[tuple[int, bytes | None], list[bytes]]
 
     def replied(self, server: str, index: int, command: bytes, reply: bytes) -> None: ...
 
@@ -100,12 +108,7 @@ class AppUnderTest:
         self.restore(None)
 
     def process_write(self, index: int, command: bytes) -> None:
-        try:
-            answer = self._app.process_write(command, index)
-            reply = answer if isinstance(answer, bytes) else answer[0]
-        except Refused as refused:
-            reply = f"refused: {refused}".encode()
-        self._judge.replied(self._server, index, command, reply)
+        self._judge.replied(self._server, index, command, self._apply(index, command)[-1])
         if index % COMPARED_EVERY == 0:
             self._judge.has_state(self._server, index, self._app.snapshot())
             hash = self._app.state_hash(index, index % (8 * COMPARED_EVERY) == 0)
@@ -114,6 +117,22 @@ class AppUnderTest:
         if self._rng.random() < 0.1:
             self.restore(self._app.snapshot())
 
+    def _apply(self, index: int, command: bytes | None) -> list[bytes]:
+        """Apply the entries that a leader appends for the command, or for the passing of time. Return their replies."""
+        entries = [] if command is None else [command]
+        if self._object_app is not None:
+            if (index, command) not in self._judge.entries:
+                self._judge.entries[index, command] = self._object_app.entries_for(command, index)
+            entries = self._judge.entries[index, command]
+        return [self._reply_to(index, entry) for entry in entries]
+
+    def _reply_to(self, index: int, entry: bytes) -> bytes:
+        try:
+            answer = self._app.process_write(entry, index)
+        except Refused as refused:
+            return f"refused: {refused}".encode()
+        return answer if isinstance(answer, bytes) else answer[0]
+
     @property
     def hears_time(self) -> bool:
         """Whether the app overrides time_passed."""
@@ -121,10 +140,13 @@ class AppUnderTest:
 
     def time_passed(self, time: LogTime, index: int) -> None:
         self._app.time_passed(time, index)
+        self._apply(index, None)
         if self._rng.random() < 0.1:
             self.restore(self._app.snapshot())
 
     def next_deadline(self) -> float | None:
+        if self._object_app is not None and self._object_app.is_deadline_reached():
+            return self._object_app.context.elapsed_seconds  # a real leader would begin a turn
         return self._app.next_deadline()
 
     def snapshot(self) -> bytes:
@@ -139,6 +161,9 @@ class AppUnderTest:
         """Replace the app by a new one, restored from a snapshot of this server or another."""
         self._app: SimpleRaftApp = self._factory()
         self._app.restore(snapshot)
+        self._object_app = None if object_class_of(self._app) is None else cast(ObjectApp, self._app)
+        if self._object_app is not None:
+            self._object_app.feature_level_raised(FEATURE_LEVEL)
 
     def compare(self, index: int) -> None:
         """Compare the state. Call this when the server has applied exactly the entries up to index."""
@@ -170,6 +195,7 @@ class Comparison:
 
     def __init__(self, factory: AppFactory | None = None) -> None:
         self._factory = factory
+        self.entries: dict[tuple[int, bytes | None], list[bytes]] = {}
         self._replies: dict[int, tuple[str, bytes]] = {}
         self._states: dict[int, tuple[str, bytes]] = {}
         self._hashes: dict[int, tuple[str, bytes]] = {}

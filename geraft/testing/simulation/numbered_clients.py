@@ -118,7 +118,7 @@ class NumberedClient:
         self,
         kind: CallKind,
         message: bytes,
-        name: SessionWrite,
+        name: SessionWrite | None,
         on_outcome: Callable[[Any], None],
         answered: Callable[[Any], None] = do_nothing,
     ) -> None:
@@ -161,6 +161,6 @@ class NumberedClient:
         )
         server.calls[call.number] = call, lambda: end(None)
         if world.tracing:
-            world.log(id, f"is asked #{call.number}: {kind.name} {name} {message.decode()}")
+            world.log(id, f"is asked #{call.number}: {kind.name} {name} {message!r}")
         server.at_once(server.put, call)
         world.at(timeout, end, None)
