@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 import re
-import textwrap
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
 
 import pytest
+from method_mutations import Mutation, break_method
 from writers_cluster import run_seeds
 
 from geraft.pages.app import DatabasesApp
@@ -52,17 +50,6 @@ def test_open_transaction_survives_a_change_of_the_leader(seeds: Sequence[int]) 
 def test_transactions_are_serializable_in_real_time_order_under_faults(seeds: Sequence[int]) -> None:
     counts = run_seeds("faults", seeds)
     assert [situation for situation in (*ORDINARY, *RARE, "aborted") if not counts[situation]] == []
-
-
-class Mutation(NamedTuple):
-    """`old` must occur once in the method. The search for the violation begins at `seed`, which finds it fast."""
-
-    method: Callable[..., Any]
-    old: str
-    new: str
-    violation: str
-    mode: str
-    seed: int
 
 
 MUTATIONS = {
@@ -115,15 +102,6 @@ MUTATIONS = {
         LocalWriters.tick, "now > writer.until", "False", "makes no progress|are left", "faults", 2
     ),
 }
-
-
-def break_method(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give the method the changed code until the test ends."""
-    method, source = mutation.method, inspect.getsource(mutation.method)
-    assert source.count(mutation.old) == 1, f"{method.__qualname__} has changed: update the mutation"
-    defined: dict[str, Any] = {}
-    exec(textwrap.dedent(source.replace(mutation.old, mutation.new)), method.__globals__, defined)
-    monkeypatch.setattr(method, "__code__", defined[method.__name__].__code__)
 
 
 @pytest.mark.parametrize("name", MUTATIONS)

@@ -37,10 +37,16 @@ EMPTY_PAGES = (EMPTY_PAGE,) * PAGE_COUNT
 class MemoryStore(SimpleRaftApp):
     """The page store of the only database, and the structures beside it. A crash loses its content."""
 
-    has_data_files = False
-    _geraft_user_class = ObjectApp(Structures)._geraft_user_class
+    has_data_files = has_user_code = False
+    kind, default_hash = Structures, None
 
     def __init__(self) -> None:
+        empty = ObjectApp(Structures)
+        self.name_guard, self.is_locked, self.prepare_snapshot = (
+            empty.name_guard,
+            empty.is_locked,
+            empty.prepare_snapshot,
+        )
         self.context = SimpleNamespace(feature_level=1, rules=RULES[1], elapsed_seconds=0.0, generation=0)
         self.databases: dict[str, DatabaseState] = {}
         self.stores = {NAME: self}

@@ -115,8 +115,8 @@ class Runner:
             parts[-1] = *parts[-1][:2], shape or parts[-1][2], parts[-1][3] + changes
         copy.changes = []
         self._kept = plan.term, applied.count + len(parts), copy
-        # Until the last entry, a due deadline must stay due. The leader may fail to append that entry.
-        deadlines = [*[min_deadline(applied.deadline, deadline)] * (len(parts) - 1), deadline]
+        # The last entry may be lost. The others are therefore due at once, so that a further turn finds the deadline.
+        deadlines = [*[live.own_deadline and plan.time.elapsed_seconds] * (len(parts) - 1), deadline]
         return [
             pack_outcome(Outcome(self._owner, applied.count + place, plan.index + place, deadlines[place], *one))
             for place, one in enumerate(parts)
