@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import faulthandler
 import gc
-import math
 import os
 import signal
 import sqlite3
@@ -31,7 +30,6 @@ from hypothesis import HealthCheck, settings
 from leftover_nodes import LeftoverNodes
 
 from geraft.common import logs, this_process
-from geraft.replicated import background_work
 from geraft.structures.coordination.lease_renewer import Lease
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import wait_until
@@ -181,12 +179,6 @@ def sqlite_reports_no_tracebacks() -> None:
 def process_has_no_site() -> None:
     """Forget the sites of earlier tests, which would delay the first vote of a node."""
     this_process._has_loaded_site = False
-
-
-@pytest.fixture
-def every_state_is_digested(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lift the limit on the CPU time for digests. One garbage collection in a digest would use up that time."""
-    monkeypatch.setattr(background_work, "SAVED_SECONDS_MAX", math.inf)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -1,4 +1,4 @@
-"""A single node whose class is edited between its starts, for the tests of replays."""
+"""A single node whose class is edited between its starts, for the tests of deploys."""
 
 from __future__ import annotations
 
@@ -42,21 +42,11 @@ class Bank(geraft.ReplicatedObject):
 """
 FIX = "self.balances[account] + cents", "self.balances.get(account, 0) + cents"
 FEE = "+ cents", "+ cents - 1"
-RESULT = (
-    "\n\n    @geraft.command\n    def close",
-    "\n        return self.balances[account]\n\n    @geraft.command\n    def close",
-)
-LARGE = "super().__init__()", "super().__init__(); self.padding = 'x' * 20_000"
 STRUCTURES = "Bank(geraft.ReplicatedObject)", "Bank(Structures)"
-EXPIRY = "    @geraft.query", "    def time_passed(self):\n        self.fee = 1\n\n    @geraft.query"
 
 
 def in_class(line: str) -> tuple[str, str]:
     return "    def __init__", f"    {line}\n    def __init__"
-
-
-def in_module(line: str) -> tuple[str, str]:
-    return "LIMIT = ", f"import collections, itertools\n{line}\nLIMIT = "
 
 
 def source_with(*edits: tuple[str, str]) -> str:
@@ -89,8 +79,7 @@ class Machine:
         self._directories = (root / f"{id}-{number}" for number in count())
         self.directory = next(self._directories)
         self.members = members or {id: free_addresses(1)[0]}
-        config = geraft.Config(compaction_log_bytes=0)  # a snapshot of the idle node would leave nothing to replay
-        self.options = {"id": id, "members": self.members, "config": config, **options}
+        self.options = {"id": id, "members": self.members, **options}
 
     def open(self, kind: Any) -> Any:
         return geraft.open(self.directory, kind, **self.options)

@@ -8,7 +8,7 @@ from typing import Any
 from zlib import crc32
 
 import pytest
-from restarts import STRUCTURES, Machine, bank_class, in_class
+from restarts import STRUCTURES, Machine, bank_class
 
 import geraft.db
 import geraft.sql
@@ -141,13 +141,6 @@ def test_rule_41_snapshot_from_before_the_first_call_does_not_decide_the_name(tm
             assert patient(store).all() == {"bob": 5}
 
 
-def test_deploy_that_creates_a_structure_in_init_compares_only_equal_versions() -> None:
-    edit = "super().__init__()", "super().__init__(); self.dict('accounts')['house'] = 100"
-    kinds = Structures, bank_class(STRUCTURES), bank_class(STRUCTURES, edit), bank_class(STRUCTURES, edit)
-    plain, unfilled, filled, filled_again = (ObjectApp(kind).state_hash_version for kind in kinds)
-    assert plain == unfilled != filled == filled_again
-
-
 def test_rule_41_rolling_deploy_is_refused_until_the_name_is_kept(tmp_path: Path) -> None:
     machines = three_machines(tmp_path)
     with ExitStack() as stack:
@@ -211,15 +204,6 @@ def test_directory_without_data_opens_under_any_name(tmp_path: Path) -> None:
             assert bank.all() == {"bob": 0}
 
 
-def test_class_without_its_snapshot_methods_starts_from_the_whole_log(tmp_path: Path) -> None:
-    machine = Machine(tmp_path)
-    with machine.run(in_class("def snapshot(self): return b''"), in_class("def restore(self, data): pass")) as bank:
-        bank.deposit("bob", 5)
-        bank.node.take_snapshot()
-    with machine.run() as bank:
-        assert bank.all() == {"bob": 5}
-
-
 def test_advice_does_not_ask_for_an_edit_of_geraft() -> None:
     assert advise_name("Shop", Structures) == "pass the class Shop in place of Structures"
 
@@ -232,6 +216,7 @@ def test_name_is_found_in_calls_and_batches_only() -> None:
 
 def test_rule_41_node_that_has_skipped_all_calls_answers_no_query() -> None:
     app = ObjectApp(renamed())
+    app.accept_old_calls()
     app._name_guard.begin(EMPTY_STATE, lambda *_: [], is_for_database=bool, is_wrapped=False)
     app._name_guard.watch(lambda: 0)
     with pytest.raises(Refused):

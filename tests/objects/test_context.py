@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import copy
-import logging
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
 import geraft
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import CommandFailed, ConfigError, ReadFailed
 from geraft.objects.app import ObjectApp
 
@@ -58,20 +59,23 @@ class Desk(geraft.ReplicatedObject):
 class Node:
     """The app of one node, with its part of the log."""
 
-    def __init__(self, app: ObjectApp | None = None) -> None:
-        self.app = app or ObjectApp(Desk)
+    def __init__(self) -> None:
+        self.app = ObjectApp(Desk)
+        self.app.feature_level_raised(FEATURE_LEVEL)
         self.index = 0
         self.log: list[Any] = []
 
     def pass_time(self, elapsed_seconds: float, generation: int = 0) -> None:
-        time = geraft.LogTime(elapsed_seconds, 1_800_000_000.0 + elapsed_seconds, generation)
-        self.log.append(time)
-        self.app.time_passed(time, self.index + 1)
+        self.replay([geraft.LogTime(elapsed_seconds, 1_800_000_000.0 + elapsed_seconds, generation)])
+        self.replay(self.app.entries_for(None, self.index + 1))
 
     def apply(self, command: bytes, **_: object) -> bytes:
+        return self._apply_entry(*self.app.entries_for(command, self.index + 1))
+
+    def _apply_entry(self, entry: bytes) -> bytes:
         self.index += 1
-        self.log.append(command)
-        return self.app.process_write(command, self.index)
+        self.log.append(entry)
+        return self.app.process_write(entry, self.index)
 
     def commit(self, command: bytes, **_: object) -> int:
         self.apply(command)
@@ -81,16 +85,14 @@ class Node:
         return self.app.process_read(request)
 
     def replay(self, log: list[Any]) -> None:
-        """Return a node that has applied the log of another one."""
+        """Apply these log times and entries."""
         for given in log:
             if isinstance(given, geraft.LogTime):
                 self.log.append(given)
                 self.app.time_passed(given, self.index + 1)
             else:
-                try:
-                    self.apply(given)
-                except geraft.Refused:
-                    pass
+                with suppress(geraft.Refused):
+                    self._apply_entry(given)
 
 
 def use(node: Node) -> Desk:
@@ -115,6 +117,7 @@ def test_context_values_are_equal_on_all_nodes_and_after_a_restart() -> None:
         before, after = Node(), Node()
         before.replay(first.log[:cut])
         after.app.restore(before.app.snapshot())
+        after.app.feature_level_raised(FEATURE_LEVEL)
         after.index = before.index
         after.replay(first.log[cut:])
         assert after.app.snapshot() == first.app.snapshot()
@@ -156,13 +159,12 @@ def test_log_time_advances_when_time_passed_raises(caplog: pytest.LogCaptureFixt
     desk.take("a", seconds=1.0)
     desk.take("broken", seconds=2.0)
     desk.take("c", seconds=5.0)
-    with caplog.at_level(logging.ERROR):
-        first.pass_time(4.0)
-    assert "time_passed raised KeyError('broken')" in caplog.text
+    first.pass_time(4.0)
+    assert "Desk.time_passed has failed" in caplog.text and "KeyError: 'broken'" in caplog.text
     assert desk.left("a") == -2.0  # all changes of the call are undone
     assert desk.left("c") == 2.0
     with pytest.raises(CommandFailed):
-        desk.fail()  # the state is restored without this call
+        desk.fail()
     assert desk.left("a") == -2.0
     second.replay(first.log)
     assert first.app.snapshot() == second.app.snapshot()

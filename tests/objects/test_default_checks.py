@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import pickle
+import heapq
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -15,42 +15,40 @@ from click.testing import CliRunner
 
 import geraft
 from geraft.cli.status import status
-from geraft.core.entries import StateHash
 from geraft.objects.default_hash import hash_attributes
+from geraft.objects.outcomes.entries import AppliedOutcomes
+from geraft.objects.outcomes.shape import Shape
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
 from geraft.testing.cluster import free_addresses, wait_until
 
 CONFIG = geraft.Config(election_timeout_seconds=0.1, heartbeat_interval_seconds=0.02)
 
 
-def bank_with(fee: int) -> Any:
-    class Bank(geraft.ReplicatedObject):
-        def __init__(self) -> None:
-            self.cents = 0
+class Bank(geraft.ReplicatedObject):
+    def __init__(self) -> None:
+        self.cents: list[int] = []
 
-        @geraft.command
-        def deposit(self, cents: int) -> None:
-            self.cents += cents - fee
+    @geraft.command
+    def reset(self, cents: int) -> None:
+        self.cents = [cents]
 
-        @geraft.command
-        def reset(self) -> None:
-            self.cents = 1
+    @geraft.command
+    def touch(self) -> None: ...
 
-        @geraft.query
-        def balance(self) -> int:
-            return self.cents
-
-    return Bank
+    @geraft.query
+    def spoil(self, cents: int) -> list[int]:
+        """heapq is the one way in which a query can change the state of its node."""
+        if cents:
+            heapq.heappush(self.cents, cents)
+        return self.cents
 
 
 @contextmanager
-def cluster(directory: Path, *fees: int) -> Iterator[list[Any]]:
-    members = {f"n{number}": address for number, address in enumerate(free_addresses(len(fees)), 1)}
+def cluster(directory: Path) -> Iterator[list[Any]]:
+    members = {f"n{number}": address for number, address in enumerate(free_addresses(3), 1)}
     with ExitStack() as stack:
-        yield [
-            stack.enter_context(geraft.open(directory / id, bank_with(fee), id=id, members=members, config=CONFIG))
-            for id, fee in zip(members, fees, strict=True)
-        ]
+        opened = (geraft.open(directory / id, Bank, id=id, members=members, config=CONFIG) for id in members)
+        yield [stack.enter_context(bank).with_options(timeout_seconds=30.0, exactly_once=True) for bank in opened]
 
 
 def difference(banks: list[Any]) -> str:
@@ -65,18 +63,19 @@ def difference(banks: list[Any]) -> str:
 def test_rule_20_difference_is_reported_without_quarantine(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, fees: tuple[int, ...], report: str
 ) -> None:
-    with cluster(tmp_path, *fees) as banks:
+    with cluster(tmp_path) as banks:
         check = ["--check", "--timeout", "20", "--seeds", banks[0].node.address]
-        banks[0].deposit(10)
+        index = banks[0].reset.commit(10)
+        states = [bank.with_options(min_index=index).spoil(fee) for bank, fee in zip(banks, fees, strict=True)]
+        banks[0].touch()  # states are compared only after new entries
         wait_until("the report", lambda: report in difference(banks) and report in caplog.text)
         checked = CliRunner().invoke(status, check)
         assert (checked.exit_code, report in checked.output) == (1, True)
 
-        index = banks[2].deposit.commit(10)
-        assert [bank.with_options(min_index=index).balance() for bank in banks] == [20 - 2 * fee for fee in fees]
+        assert [bank.with_options(consistency="stale").spoil(0) for bank in banks] == states
         assert [bank.node.status().state_error for bank in banks] == ["", "", ""]
 
-        banks[0].reset()
+        banks[0].reset(1)
         wait_until("the report to end", lambda: not difference(banks))
         assert CliRunner().invoke(status, check).exit_code == 0
 
@@ -97,7 +96,7 @@ def test_restarted_node_hashes_no_old_checks(tmp_path: Path, monkeypatch: pytest
         hashed.clear()
         with ExitStack() as stack:
             for id in members:
-                stack.enter_context(geraft.open(tmp_path / id, bank_with(0), id=id, members=members, config=CONFIG))
+                stack.enter_context(geraft.open(tmp_path / id, Bank, id=id, members=members, config=CONFIG))
             wait_until("a check on both nodes", lambda: any(hashed.count(index) == 2 for index in hashed))
         first_checks.append(min(hashed))
     assert first_checks[0] < first_checks[1]
@@ -106,7 +105,8 @@ def test_restarted_node_hashes_no_old_checks(tmp_path: Path, monkeypatch: pytest
 def hash_of(kind: Any, **attributes: Any) -> bytes | None:
     state = kind()
     vars(state).update(attributes)
-    return hash_attributes(state, kind)
+    state.context.outcomes = AppliedOutcomes(Shape(frozenset(attributes)))
+    return hash_attributes(state)
 
 
 def test_new_field_counts_once_it_is_used() -> None:
@@ -141,29 +141,9 @@ def test_new_field_counts_once_it_is_used() -> None:
     assert hash_of(bank, accounts=object()) is None
 
 
-def test_edit_of_the_initial_attributes_contradicts_no_hash_of_the_earlier_class() -> None:
-    def hash_with(initial: dict[str, int], limit: int) -> StateHash:
+def test_attribute_counts_only_once_the_log_has_it() -> None:
+    def hash_with(initial: dict[str, int], limit: int) -> bytes | None:
         kind = type("Bank", (geraft.ReplicatedObject,), {"__init__": lambda self: vars(self).update(initial)})
-        return StateHash(1, hash_of(kind, limit=limit) or b"")
+        return hash_of(kind, limit=limit)
 
-    earlier = hash_with({"limit": 100}, 100)
-    assert earlier.contradicts(hash_with({"limit": 100}, 200))
-    assert earlier == hash_with({"limit": 200}, 100)
-    assert not earlier.contradicts(hash_with({}, 100))
-    assert not earlier.contradicts(hash_with({"limit": 100, "new": 0}, 100))
-
-
-def test_own_snapshots_of_equal_states_give_equal_hashes() -> None:
-    class Pickled(geraft.ReplicatedObject):
-        def __init__(self) -> None:
-            self.names: list[str] = []
-
-        def snapshot(self) -> bytes:
-            return pickle.dumps(self.names)
-
-        def restore(self, snapshot: bytes) -> None:
-            self.names = pickle.loads(snapshot)
-
-    shared, separate = ["ann"] * 2, ["ann", "".join(["a", "nn"])]
-    assert pickle.dumps(shared) != pickle.dumps(separate)
-    assert hash_of(Pickled, names=shared, cache=1) == hash_of(Pickled, names=separate) != hash_of(Pickled, names=["a"])
+    assert hash_with({"limit": 100}, 100) == hash_with({"limit": 200, "new": 0}, 100) != hash_with({"limit": 100}, 200)

@@ -1,15 +1,11 @@
-"""ObjectApp and UserClassChecks change their parts only through the methods of those parts."""
+"""ObjectApp changes its parts only through the methods of those parts."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-from types import ModuleType
-
-import pytest
 
 from geraft.objects import app
-from geraft.objects.state_machine import user_class
 
 
 def foreign_assignments(source: str) -> list[str]:
@@ -23,9 +19,8 @@ def foreign_assignments(source: str) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize("module", [app, user_class], ids=["app", "user_class"])
-def test_module_assigns_no_field_of_a_part(module: ModuleType) -> None:
-    assert foreign_assignments(inspect.getsource(module)) == []
+def test_app_assigns_no_field_of_a_part() -> None:
+    assert foreign_assignments(inspect.getsource(app)) == []
 
 
 def test_every_form_of_assignment_is_detected() -> None:

@@ -1,4 +1,4 @@
-"""The first calls of many threads share one question about the commands of the members."""
+"""The first calls of many threads share one question about the commands of the leader."""
 
 from __future__ import annotations
 
@@ -6,13 +6,12 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import geraft
-from geraft.errors import Unreachable
-from geraft.node.local_route import LocalRoute
-from geraft.objects import link
+from geraft.objects.link import ClusterLink
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
@@ -26,21 +25,14 @@ def store(tmp_path: Path) -> Iterator[Structures]:
 def test_threads_wait_for_the_one_that_asks(store: Structures, monkeypatch: pytest.MonkeyPatch) -> None:
     questions = []
 
-    def ask_slowly(*arguments: object) -> dict[str, bytes]:
-        questions.append(arguments)
-        time.sleep(0.2)  # stands for slow members, so that other threads arrive during the question
-        return {}
+    ask = ClusterLink._why_not
 
-    monkeypatch.setattr(link, "MEMBER_ANSWER_SECONDS", 0.001)
-    monkeypatch.setattr(LocalRoute, "read_everywhere", ask_slowly)
+    def ask_slowly(link: ClusterLink, methods: Any) -> Any:
+        questions.append(methods)
+        time.sleep(0.2)  # stands for a slow leader, so that other threads arrive during the question
+        return ask(link, methods)
+
+    monkeypatch.setattr(ClusterLink, "_why_not", ask_slowly)
     with ThreadPoolExecutor(10) as pool:
         sums = pool.map(lambda _: store.with_options(timeout_seconds=60).dict("counts").incr("pages"), range(10))
         assert (sorted(sums), len(questions)) == ([*range(1, 11)], 1)
-
-
-def test_first_write_does_not_need_an_answer_of_the_members(store: Structures, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(*arguments: object) -> None:
-        raise Unreachable("no server answers")
-
-    monkeypatch.setattr(LocalRoute, "read_everywhere", fail)
-    assert store.dict("counts").incr("pages") == 1

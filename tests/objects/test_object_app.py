@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 import re
 import threading
 import tracemalloc
@@ -16,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import geraft
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import (
     ArgumentRefused,
     CommandFailed,
@@ -28,12 +28,12 @@ from geraft.errors import (
     StorageForeign,
 )
 from geraft.objects.app import ObjectApp
-from geraft.objects.calls import pack_batch, pack_version_query, read_answer, seal_method
-from geraft.objects.exact_copy import ExactCopy
+from geraft.objects.calls import pack_batch, seal_method
 from geraft.objects.methods import on_caller
+from geraft.objects.old_data.exact_copy import ExactCopy
 from geraft.objects.snapshots import items_of, load, save
 from geraft.objects.state_machine import live_object
-from geraft.objects.values import DEPTH_MAX, ClassMismatch, pack
+from geraft.objects.values import DEPTH_MAX, pack
 from geraft.structures import Structures
 
 
@@ -81,15 +81,23 @@ class Bank(geraft.ReplicatedObject):
 
 
 class Alone:
-    """One app as a cluster of its own, which answers at once."""
+    """One app as a cluster of its own, which answers at once. Below feature level 8, its log has the calls."""
 
-    def __init__(self, make: Callable[[], Any] = Bank) -> None:
+    def __init__(self, make: Callable[[], Any] = Bank, level: int = FEATURE_LEVEL) -> None:
         self.app = ObjectApp(make)
+        self.app.accept_old_calls()
+        self.app.feature_level_raised(level)
+        self._level = level
         self.requests: list[bytes] = []
+
+    def restore(self, snapshot: bytes | None) -> None:
+        self.app.restore(snapshot)
+        self.app.feature_level_raised(self._level)
 
     def apply(self, command: bytes, timeout_seconds: float = 5.0) -> bytes:
         self.requests.append(command)
-        return self.app.process_write(command, len(self.requests))
+        (entry,) = self.app.entries_for(command, len(self.requests))
+        return self.app.process_write(entry, len(self.requests))
 
     def commit(self, command: bytes, timeout_seconds: float = 5.0) -> int:
         self.apply(command)
@@ -178,7 +186,7 @@ def test_command_that_raises_is_undone(bank: Bank, caplog: pytest.LogCaptureFixt
         with pytest.raises(CommandFailed, match=r"transfer raised KeyError\('nobody'\)"):
             bank.transfer("ann", "nobody", 5)
         assert bank.everything() == before
-    assert "raise geraft.Refused" in caplog.text
+    assert "Bank.transfer has failed, and has changed nothing" in caplog.text
 
 
 @pytest.mark.parametrize("refused", [("log", "no list"), ("log", 5)])
@@ -188,8 +196,7 @@ def test_undo_does_not_run_the_calls_that_a_batch_refused(refused: tuple[str, An
         def fail(self) -> None:
             raise KeyError("mistake")
 
-    alone = Alone(Shop)
-    alone.app.feature_level_raised(2)
+    alone = Alone(Shop, 2)
     shop = Shop.over(alone)
     shop.dict("stock").update({f"item {number}": number for number in range(500)})
     alone.app.snapshot()  # the undo begins with this copy
@@ -211,7 +218,7 @@ def test_undo_keeps_the_commands_before_snapshots_that_were_given_up() -> None:
         def fail(self) -> None:
             raise KeyError("mistake")
 
-    alone = Alone(Shop)
+    alone = Alone(Shop, 7)
     shop = Shop.over(alone)
     shop.dict("stock").update({f"item {number}": number for number in range(500)})
     alone.app.snapshot()
@@ -223,11 +230,11 @@ def test_undo_keeps_the_commands_before_snapshots_that_were_given_up() -> None:
     assert shop.counter("visits").add() == 3
 
 
-def test_changes_before_a_refusal_are_equal_on_every_node() -> None:
+def test_changes_before_an_old_refusal_are_equal_on_every_node() -> None:
     """That includes a node whose copy of the state is newer than the refusal, when a later command is undone."""
     states = []
     for copies in (True, False):
-        alone = Alone()
+        alone = Alone(level=7)
         bank = Bank.over(alone)
         bank.deposit("ann", 10, note="x" * 2000)
         with pytest.raises(Refused, match="late"):
@@ -242,7 +249,16 @@ def test_changes_before_a_refusal_are_equal_on_every_node() -> None:
 
 
 @pytest.mark.parametrize("error", ["disk", "memory"])
-def test_local_errors_are_retried_by_the_node(alone: Alone, bank: Bank, error: str) -> None:
+def test_local_errors_fail_a_command_like_any_other(bank: Bank, error: str) -> None:
+    bank.deposit("ann", 10)
+    with pytest.raises(CommandFailed, match=r"run_into raised (OS|Memory)Error"):
+        bank.run_into(error)
+    assert bank.everything() == ({"ann": 10}, [])
+
+
+@pytest.mark.parametrize("error", ["disk", "memory"])
+def test_local_errors_of_old_calls_are_retried_by_the_node(error: str) -> None:
+    bank = Bank.over(Alone(level=7))
     bank.deposit("ann", 10)
     before = bank.everything()
     for _ in range(3):  # like the node, which pauses in between
@@ -254,9 +270,8 @@ def test_local_errors_are_retried_by_the_node(alone: Alone, bank: Bank, error: s
     assert bank.everything() == ({"ann": 11}, before[1])
 
 
-def test_failed_undo_is_repeated_before_the_next_operation(
-    alone: Alone, bank: Bank, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_undo_is_repeated_before_the_next_operation(monkeypatch: pytest.MonkeyPatch) -> None:
+    bank = Bank.over(Alone(level=7))
     bank.deposit("ann", 10)
 
     def no_memory(*_: object) -> Any:
@@ -386,10 +401,10 @@ def test_stand_in_has_its_own_repr_and_comparison() -> None:
 # Any bytes may stand in a log ----------------------------------------------------------------------------------------
 
 
-def outcome(app: ObjectApp, request: bytes) -> str:
+def outcome(alone: Alone, request: bytes) -> str:
     """Return the result of applying these bytes. An exception would stop the node at this entry."""
     try:
-        return app.process_write(request, 1).hex()
+        return alone.apply(request).hex()
     except Refused as refused:
         return str(refused)
 
@@ -407,11 +422,11 @@ def test_invalid_entries_do_not_block_the_node(garbage: list[bytes], data: st.Da
         for _ in range(data.draw(st.integers(1, 3))):
             changed[data.draw(st.integers(0, len(changed) - 1))] = data.draw(st.integers(0, 255))
         garbage.append(bytes(changed))
-    one, other = ObjectApp(Bank), ObjectApp(Bank)
+    one, other = Alone(), Alone()
     for entry in garbage:
         for request in (entry, pack_batch([entry, entry])):
             assert outcome(one, request) == outcome(other, request)
-    assert one.snapshot() == other.snapshot()
+    assert one.app.snapshot() == other.app.snapshot()
 
 
 def test_nodes_refuse_arguments_nested_too_deeply() -> None:
@@ -419,11 +434,10 @@ def test_nodes_refuse_arguments_nested_too_deeply() -> None:
     deep: Any = "a note"
     for _ in range(DEPTH_MAX + 1):
         deep = [deep]
-    app = ObjectApp(Bank)
-    before = app.snapshot()
+    alone = Alone()
     with pytest.raises(Refused, match="too many lists and dicts"):
-        app.process_write(pack([seal_method("Bank", Bank.deposit), "ann", 5, deep]), 1)
-    assert app.snapshot() == before
+        alone.apply(pack([seal_method("Bank", Bank.deposit), "ann", 5, deep]))
+    assert Bank.over(alone).everything() == ({}, [])
 
 
 def test_call_of_another_class_is_refused(alone: Alone, caplog: pytest.LogCaptureFixture) -> None:
@@ -449,6 +463,9 @@ def test_call_of_another_class_is_refused(alone: Alone, caplog: pytest.LogCaptur
             alone.app.process_write(of_before.requests[0], 1)
     (reported,) = caplog.messages
     assert "left out, as it is none of a Bank: it is for a Shop" in reported and "name=" in reported
+    (entry,) = Alone(Shop).app.entries_for(of_before.requests[0], 1)
+    with pytest.raises(Refused, match="it is the outcome of another class"):
+        alone.app.process_write(entry, 1)
 
 
 @pytest.mark.parametrize("answer", [b"", b"5", b"\x00\x05", b"\x00\x90", b"\x07\x92\xa1a\x00"])
@@ -473,7 +490,7 @@ def test_snapshots_hold_the_attributes_and_their_order(alone: Alone, bank: Bank)
         bank.deposit("ann", note=str(number))
     snapshot = alone.app.snapshot()
     other = Alone()
-    other.app.restore(snapshot)
+    other.restore(snapshot)
     balances, history = Bank.over(other).everything()
     assert (list(balances.items()), history) == tuple(map(list, (bank.everything()[0].items(), bank.everything()[1])))
     assert other.app.snapshot() == snapshot
@@ -482,7 +499,7 @@ def test_snapshots_hold_the_attributes_and_their_order(alone: Alone, bank: Bank)
     assert items["history"] == history
     with pytest.raises(NotImplementedError, match="the state is copied instead"):
         other.app.fold(snapshot, [alone.requests[-1]])
-    other.app.restore(None)
+    other.restore(None)
     assert Bank.over(other).everything() == ({}, [])
 
 
@@ -506,7 +523,7 @@ def test_attributes_come_and_go_with_the_class_and_with_commands() -> None:
 
     old, new = Alone(Old), Alone(New)
     Old.over(old).change()
-    new.app.restore(old.app.snapshot())
+    new.restore(old.app.snapshot())
     assert New.over(new).names() == {"one": 1, "three": 3, "added": {"new"}}
     with pytest.raises(StorageForeign, match="is of a Thing, not of a Bank"):
         ObjectApp(Bank).restore(old.app.snapshot())
@@ -536,7 +553,7 @@ def test_class_can_define_its_own_snapshot_methods() -> None:
         own.add(-2)
     assert own.add(2) == 25
     other = Alone(Own)
-    other.app.restore(alone.app.snapshot())
+    other.restore(alone.app.snapshot())
     assert Own.over(other).add(6) == 10
 
 
@@ -582,7 +599,8 @@ def test_large_own_snapshot_after_invalid_bytes_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "says"), [(object(), "attribute value: a value"), ({"x": [bytearray(b"x")]}, "would become bytes")]
+    ("value", "says"),
+    [(object(), "attribute value: a value"), ({"x": [bytearray(b"x")]}, "bytearray"), ([[]] * 2, "in two places")],
 )
 def test_unserializable_initial_state_is_refused(value: Any, says: str) -> None:
     class Wrong(geraft.ReplicatedObject):
@@ -591,17 +609,6 @@ def test_unserializable_initial_state_is_refused(value: Any, says: str) -> None:
 
     with pytest.raises(ConfigError, match=says):
         ObjectApp(Wrong)
-
-
-def test_unserializable_state_is_logged_at_once(caplog: pytest.LogCaptureFixture) -> None:
-    class Later(geraft.ReplicatedObject):
-        @geraft.command
-        def begin(self) -> None:
-            self.thread = object()
-
-    with caplog.at_level(logging.ERROR):
-        Later.over(Alone(Later)).begin()
-    assert "the attribute thread: a value of the type object can't be sent or kept" in caplog.text
 
 
 def test_state_is_copied_less_often_as_it_grows(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -673,44 +680,15 @@ def test_parameter_added_with_a_default_is_compatible() -> None:
         lambda: newer.sell.commit("bread", times=2),
         lambda: newer.sell.later("bread", 2).get(),
     ):
-        with pytest.raises(Refused, match=r"can't be called with times before every member .*: nothing was written"):
+        with pytest.raises(Refused, match=r"can't be called with times before the leader has .*: nothing was written"):
             call()
     with pytest.raises(ReadFailed, match="2 arguments, and the Shop of this node takes 1"):
         newer.count("bread", 2)
     assert len(old.requests) == written
     for entry in (new.requests[1], pack_batch([old.requests[0], new.requests[1]])):
-        with pytest.raises(ClassMismatch):  # calls sent together all wait, or none does
+        with pytest.raises(Refused, match="the leader's Shop can't run this call"):  # nor any that is sent with it
             old.apply(entry)
     assert vars(old.app._live.state) == {"sold": ["salt", *["bread"] * 5]}
-
-
-def test_newest_version_used_survives_snapshots_and_undone_commands() -> None:
-    class Shop(geraft.ReplicatedObject):
-        def __init__(self) -> None:
-            self.sold: list[str] = []
-
-        @geraft.command(version=3)
-        def sell(self, what: str) -> None:
-            self.sold.append({"bread": "BREAD"}[what])
-
-        @geraft.command(name="sell", version=2)
-        def sell_before(self, what: str) -> None:
-            self.sold.append(what)
-
-    def used(cluster: Alone) -> int:
-        found: int = read_answer(cluster.read(pack_version_query("sell")))
-        return found
-
-    alone = Alone(Shop)
-    Shop.over(alone).sell_before("salt")
-    assert used(alone) == 2
-    with pytest.raises(CommandFailed):
-        Shop.over(alone).sell("salt")
-    assert used(alone) == 2, "what failed has not happened"
-    Shop.over(alone).sell("bread")
-    other = Alone(Shop)
-    other.app.restore(alone.app.snapshot())
-    assert used(alone) == used(other) == 3
 
 
 # Classes -------------------------------------------------------------------------------------------------------------
@@ -738,7 +716,7 @@ def test_invalid_classes_are_refused_at_their_definition() -> None:
     with pytest.raises(ConfigError, match="whole number"):
         geraft.command(version=0)(plain)
     for attributes, says in (
-        ({"snapshot": plain}, "both snapshot"),
+        ({"snapshot": plain}, "needs restore"),
         ({"__slots__": ("x",)}, "__slots__"),
         ({"node": geraft.command(plain)}, "another one"),
         ({"one": geraft.command(plain), "two": geraft.command(plain)}, "another version"),

@@ -66,26 +66,6 @@ def test_stand_in_explains_copying_and_closing(tmp_path: Path) -> None:
             bank.close()  # type: ignore[attr-defined]
 
 
-def test_concurrent_first_calls_ask_the_members_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[bytes] = []
-    ask = geraft.OpenedNode.read_everywhere
-
-    def note(node: geraft.OpenedNode, request: bytes, timeout_seconds: float = 1.0) -> object:
-        asked.append(request)
-        time.sleep(0.1)  # lets the other calls begin
-        return ask(node, request, timeout_seconds)
-
-    monkeypatch.setattr(geraft.OpenedNode, "read_everywhere", note)
-    # The other calls wait for the first only for twice this time, and for a tenth of their own timeout. The first call
-    # also waits for the election, which can take longer than the defaults allow.
-    monkeypatch.setattr("geraft.objects.link.MEMBER_ANSWER_SECONDS", 30.0)
-    members = {"n1": free_addresses(1)[0]}
-    with geraft.open(tmp_path, Bank, id="n1", members=members) as opened, ThreadPoolExecutor(16) as pool:
-        bank = opened.with_options(timeout_seconds=600.0)
-        assert sorted(pool.map(lambda _: bank.deposit("ann", 1), range(16))) == list(range(1, 17))
-    assert len(asked) == 1
-
-
 class Cluster:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -256,51 +236,39 @@ def test_rolling_upgrade_to_a_newer_class_under_load(cluster: Cluster, monkeypat
 
 
 def get_a_newer_class(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.objects.versions.AGAIN_SECONDS", 0.1)
     monkeypatch.setattr("geraft.objects.link.AGAIN_SECONDS", 0.1)
-    # A member that answers later counts as one that has the newer class.
-    monkeypatch.setattr("geraft.objects.link.MEMBER_ANSWER_SECONDS", 5.0)
     cluster.banks["n1"].deposit("ann", 1)
     old = "n3"
     for id in IDS[:2]:
         cluster.close(id)
         cluster.open(id, NewBank)
     newer = cast(NewBank, cluster.banks["n1"])
-    assert newer.deposit("ann", 5) == 6, "as the older version has it, until every member knows the newer one"
+    lead(newer.node, old)
+    assert newer.deposit("ann", 5) == 6, "as the older version has it, until the leader knows the newer one"
     assert newer.deposit.many([("ann", 1), {"account": "ann", "cents": 1}]) == [7, 8]
     assert newer.deposit.later("ann", 1).get(30.0) == 9
-    with pytest.raises(Refused, match="can't be called with currency before every member has version 2"):
+    with pytest.raises(Refused, match="can't be called with currency before the leader has version 2"):
         newer.deposit("ann", 5, "USD")
-
     newer.transfer("ann", "ann", 5)
-    with pytest.raises(Refused, match="can't be called with fee before every member has the class that knows it"):
+    with pytest.raises(Refused, match="can't be called with fee before the leader has the class that knows it"):
         newer.transfer("ann", "ann", 5, fee=1)
-    index = newer.deposit.commit("ann", 0)
-    assert cluster.banks[old].wait_until_applied(index) >= index, "who lacks a parameter that nobody gives goes on"
-
-    # A new command has no older version, so only the leader is used: a node without the command waits for the newer
-    # class.
-    lead(newer.node, old)
     with pytest.raises(Refused, match=r"nothing was written: .*'close_account' .* the Bank of this node has none"):
         newer.close_account("ann")
+
     lead(newer.node, "n1")
     assert newer.close_account("ann") == 9
-    waiting = cluster.banks[old].node
-    error = wait_until("the older node waits", lambda: waiting.status().apply_error)
-    assert "the Bank of this node has none: restart it with the newer class" in error
-    assert newer.deposit("bob", 7) == 7 and newer.all().keys() == {"bob", "load"}
-
-    cluster.close(old)
-    newest = cluster.open(old, NewBank)
-    wait_until("the newer version is in use", lambda: newer.deposit("bob", 1) == 1)
+    wait_until("the newer version is in use", lambda: newer.deposit("bob", 1) and "bob EUR" in newer.all())
     assert newer.deposit("bob", 2, "USD") == 2
-    assert newest.all()["bob USD"] == 2
-    before = newest.balance("bob")
-    newer.transfer("bob", "bob", 0, fee=1)
-    assert newest.balance("bob") == before - 1
-    cluster.close("n2")
-    with Client(list(cluster.members.values()), timeout_seconds=30.0) as client:
-        assert NewBank.over(client).deposit("bob", 3) == 3, "once it was used nobody goes back, whoever is down"
+    newer.transfer("bob USD", "bob EUR", 0, fee=1)
+    index = newer.deposit.commit("eve", 0)
+    stored = cluster.banks[old].with_options(min_index=index).all()
+    assert ("ann" in stored, stored["bob USD"]) == (False, 1), "a node needs no command to store its outcome"
+
+    lead(newer.node, old)
+    with pytest.raises(Refused, match="the leader's Bank can't run this call"):
+        newer.close_account("bob USD")
+    cluster.close(old)
+    assert cast(NewBank, cluster.open(old, NewBank)).with_options(exactly_once=True).close_account("bob USD") == 1
 
 
 def test_raft_node_runs_a_replicated_object(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from geraft.objects.values import pack
 from geraft.runtime.extension import extension_of
 from geraft.sql import DatabaseApp, Statement
 from geraft.sql.statements import pack_statements, read_results
+from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
 
@@ -38,6 +39,13 @@ class Heavy(ReplicatedObject):
         return self.sum
 
 
+def old_app() -> ObjectApp:
+    """Return an app below feature level 8, where each node runs the calls of the class."""
+    app = ObjectApp(Heavy)
+    app.accept_old_calls()
+    return app
+
+
 def call(number: int) -> bytes:
     return pack([seal_method("Heavy", Heavy._geraft_methods["add"]), number])
 
@@ -51,7 +59,7 @@ def mark_in(error: BaseException) -> str:
 
 def test_all_nodes_omit_a_configured_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Heavy, "memory", 10)
-    small, large = ObjectApp(Heavy), ObjectApp(Heavy)
+    small, large = old_app(), old_app()
     for app in (small, large):
         app.process_write(call(1), 1)
     with pytest.raises(MemoryError) as raised:
@@ -59,7 +67,7 @@ def test_all_nodes_omit_a_configured_entry(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setenv(VARIABLE, mark_in(raised.value))
 
     def restarted(app: ObjectApp) -> ObjectApp:
-        again = ObjectApp(Heavy)
+        again = old_app()
         again.restore(app.snapshot())
         return again
 
@@ -72,21 +80,11 @@ def test_all_nodes_omit_a_configured_entry(monkeypatch: pytest.MonkeyPatch) -> N
     assert read_answer(restarted(small).process_write(call(2), 4)) == 5, "the snapshot says what was left out"
     with pytest.raises(StateDiverged, match="entry 2, which this node has applied"):
         restarted(large).process_write(call(2), 3)
-    recovered = ObjectApp(Heavy)
+    recovered = old_app()
     assert read_answer(recovered.process_write(call(7), 2)) == 7, "another entry of this index"
     monkeypatch.setenv(VARIABLE, "2")
     with pytest.raises(ConfigError, match=VARIABLE):
-        ObjectApp(Heavy)
-
-
-class Slow(ReplicatedObject):
-    is_hanging = threading.Event()
-    gate = threading.Event()
-
-    @geraft.command
-    def wait(self) -> None:
-        self.is_hanging.set()
-        assert self.gate.wait(60)
+        old_app()
 
 
 @pytest.mark.slow
@@ -94,17 +92,24 @@ class Slow(ReplicatedObject):
 def test_status_names_the_entry_at_which_an_app_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """If all nodes hang at it, also after a restart, this is how an operator learns its name."""
     monkeypatch.setattr("geraft.runtime.applying.watchdog.STUCK_SECONDS", 0.1)
-    app = ObjectApp(Slow)
+    is_hanging, gate = threading.Event(), threading.Event()
+
+    def hang(*_: object) -> None:
+        is_hanging.set()
+        assert gate.wait(60)
+
+    monkeypatch.setattr(Structures, "_geraft_record_deletion", hang)
+    app = ObjectApp(Structures)
     with RaftNode(to_raft_app(app), MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}) as node:
-        request = pack([seal_method("Slow", Slow._geraft_methods["wait"])])
+        request = pack([seal_method("Structures", Structures._geraft_methods["delete"]), "name"])
         hanging = threading.Thread(target=lambda: node.apply(request, timeout_seconds=60))
         hanging.start()
         try:
-            assert Slow.is_hanging.wait(60)
+            assert is_hanging.wait(60)
             report = re.compile(rf"entry (\d+) for .*{VARIABLE}=(\S+):")
             found = wait_until("the status names the entry", lambda: report.search(node.status().apply_error))
         finally:
-            Slow.gate.set()
+            gate.set()
             hanging.join(60)
     assert found[2] == mark_of(int(found[1]), request)
 
@@ -188,7 +193,7 @@ def test_status_names_no_applied_entry_while_the_app_hangs_outside_a_command(mon
 
 def test_object_gives_advice_only_for_the_command_that_it_has_begun() -> None:
     """The next command may wait for a hanging query before it begins."""
-    app = ObjectApp(Heavy)
+    app = old_app()
     app.process_write(call(0), 5)
     way_out = extension_of(app).on_stuck
     assert f"{VARIABLE}={mark_of(5, call(0))}:" in way_out(5)

@@ -200,13 +200,13 @@ def _watched_record(kind: Any, *, is_flat: bool) -> type:
 
     def get_dict(record: Any) -> Any:
         attributes = super(made, record).__dict__  # type: ignore[arg-type]
-        _open_if_scanned(record)
+        if running.get() is not None and not _open_if_scanned(record):
+            refuse_change(record)  # this dict would let the call change the record unnoticed
         return attributes
 
     members: dict[str, Any] = {"__setattr__": _opening(setattr), "__delattr__": _opening(delattr)}
-    made = disguised_subclass(
-        kind, members | ({"__dict__": property(get_dict)} if is_flat else {"__getattribute__": get})
-    )
+    members["__dict__"] = property(get_dict)
+    made = disguised_subclass(kind, members if is_flat else members | {"__getattribute__": get})
     _watched_records.add(made)
     return made
 

@@ -60,7 +60,7 @@ def _make_record(kind: type, fields: dict[str, Any]) -> Any:
 
 
 class _Unannounced:
-    """A base that keeps the __init_subclass__ of a user's dataclass from running, as that may keep a registry."""
+    """Keeps the __init_subclass__ of a user's dataclass from running, as that may keep a registry."""
 
     __slots__ = ()
 
@@ -80,10 +80,12 @@ def disguised_subclass(kind: Any, members: dict[str, Any]) -> type:
     }
     if kind is set:
         disguise["__repr__"] = lambda value: repr(set(value))
-    has_hook = any("__init_subclass__" in vars(base) for base in kind.__mro__[:-1])
-    made: type = type(kind)(kind.__name__, (_Unannounced, kind) if has_hook else (kind,), disguise | members)
-    if has_hook:
-        made.__bases__ = (kind,)  # an instance can change its class only between classes of the same layout
+    metaclass: Any = type(kind)
+    if any("__init_subclass__" in vars(base) for base in kind.__mro__[:-1]):
+        # As a base, _Unannounced would change the layout, and an instance could no longer change its class.
+        order = {"mro": lambda made: [made, _Unannounced, *kind.__mro__]}
+        metaclass = type(metaclass.__name__, (metaclass,), order)
+    made: type = metaclass(kind.__name__, (kind,), disguise | members)
     return made
 
 
