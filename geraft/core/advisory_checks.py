@@ -60,8 +60,8 @@ def compare(raft: RaftState, leader: Leadership, index: int, *, is_complete: boo
     ids = " and ".join(sorted(differing))
     tally.difference = (
         (f"the states of {ids} differ" if agreed is None else f"the state of {ids} differs from the majority's")
-        + f" at entry {index}: a command was edited without a new version, or depends on more than the object and its"
-        " arguments (docs/data/objects.md, When states differ)"
+        + f" at entry {index}: a query has changed a stored value, or the memory of a machine is faulty"
+        " (docs/data/objects.md, When states differ)"
     )
     tally.suspects = differing
     if differing != tally.alarmed_ids and (is_complete or agreed is not None):

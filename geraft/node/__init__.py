@@ -25,7 +25,7 @@ side_process     starts the processes of these two modules, each with a socket t
 url_marker       the file that lets a database URL run the node
 signal_listener  passes the signals of the node to attached processes
 receiver_check   warns about receivers that a node process never calls
-wrapper_check    warns about a wrapper that turns the replay check off
+wrapper_check    refuses a wrapper that hides a replicated object from its node
 plugin_pages     routes for the web pages of plugins
 """
 

@@ -3,8 +3,7 @@
 A starting node and `geraft recover` share this search, so the command accepts the directories that the node can read.
 
 The two snapshots share all pages that did not change between them, so only another node or a backup can replace a
-damaged shared page. A class with commands of its own may have been edited since the older snapshot. So its node falls
-back only if it is the only voter, or after a recovery.
+damaged shared page.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ class AbsenceAllowance:
     """Reports to the core from which entry on the log is cheaper than a snapshot, and the disk can spare it.
 
     The node knows only the size of the entries that it has applied since its start, so it allows no earlier ones. It
-    allows none for a class with code of the user: the member may return with edited code, and a snapshot spares it
+    allows none while the extension is_editable: the member may return with edited code, and a snapshot spares it
     running old entries with that code (docs/internals/hazards.md, rule 20).
 
     update: a function that passes the event to the core.

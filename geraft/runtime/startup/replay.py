@@ -1,5 +1,5 @@
-"""Applies the entries after the snapshot again while a node starts, if the app asks for that. Replicated objects use
-this replay to detect that their class was edited and now gives other results.
+"""Applies the entries after the snapshot again while a node starts, if the app asks for that. An app can use this
+replay to detect that its code was edited and now gives other results.
 
 These entries are known to be committed, so the replay needs no leader. It runs before the node contacts other members
 or writes to its store. So a start with an app that rejects its replay fails, and changes nothing. Only a replay

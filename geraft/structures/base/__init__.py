@@ -10,10 +10,11 @@ counted_commands the commands after which a failed web request may still be repe
 deletions        the buckets in which deletions from caches are recorded, for fills
 hashes           the share of a structure in the hash of the state
 own_code         the boundary between the structures and the commands of a subclass
-name_clashes     warns about a subclass that uses the name of an internal method
+name_clashes     refuses a subclass that replaces a built-in command, and warns about other clashes
 copies           copies of values that share nothing mutable with the original
 value_sharing    the values that a command of a subclass shares with the structures until it ends
-large_values     large lists and dicts among these values, of which only the used items are copied
+forks            the forks of structures that the commands of a subclass change on the leader
+recording        Recorder: notes these changes for the outcome of the command
 handle           StructureHandle, the base class of all handles
 wrong_kind       how a WrongKind travels from the nodes to the caller
 pages            reading of large structures page by page
