@@ -11,6 +11,7 @@ import pytest
 
 from geraft import DiskRaftApp, Refused, SimpleRaftApp, to_raft_app
 from geraft.objects.factory import open_empty
+from geraft.objects.snapshots import items_of
 from geraft.testing.memory import MemoryCluster
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -40,7 +41,6 @@ CALLS: dict[str, list[tuple[Any, ...]]] = {
         ("hold", "b", "five"),
         ("hold", "b", float("nan")),
     ],
-    "docs/data/objects.md:Shop": [("order", "tea"), ("order", "coffee"), ("order", None)],
     "docs/reference/objects.md:Bank": DEPOSITS,
     "docs/toolkit/snapshots.md:Accounts": [*DEPOSITS, ("deposit", "ann\nbob", 5), ("deposit", 1, 5)],
     "docs/data/structures.md:Shop": BOOKINGS,
@@ -69,7 +69,6 @@ def load_class(example: str) -> Any:
         if isinstance(one, ast.Import | ast.ClassDef)
         or (isinstance(one, ast.ImportFrom) and one.module != "lmdb_storage")
         or (isinstance(one, ast.FunctionDef) and not one.decorator_list)
-        or (isinstance(one, ast.Assign) and isinstance(one.value, ast.Dict) and "replicated_variables" in program)
     ]
     names: dict[str, Any] = {"__name__": "example"}
     exec(compile(tree, path, "exec"), names)
@@ -109,8 +108,8 @@ def test_object_refuses_invalid_calls(example: str) -> None:
     cluster = MemoryCluster(load_class(example))
     (method, *arguments), *invalid = CALLS[example]
     getattr(cluster.object(), method)(*arguments)
-    state = cluster.app.snapshot()
+    state = items_of(cluster.app.snapshot())  # without the number of outcomes, which a refusal raises too
     for method, *arguments in invalid:
         with pytest.raises(Refused) as raised:
             getattr(cluster.object(), method)(*arguments)
-        assert (raised.type, cluster.app.snapshot()) == (Refused, state), arguments
+        assert (raised.type, items_of(cluster.app.snapshot())) == (Refused, state), arguments
