@@ -192,6 +192,9 @@ MUTATIONS = {
     "hanging command goes unnoticed": Mutation(
         Turns.on_tick, "self._loop.append_nothing()", "pass", "hanging leader stays", "hanging_command", 0
     ),
+    "leader in quarantine repeats its turn at once": Mutation(
+        Turns._wants_turn, " or self._node.applier.apply_error", "", "futile turns", "quarantined_leader", 0
+    ),
     "call of a turn that can't start gets no answer": Mutation(
         Turns._fail_late, "(WAITING, RUNNING, DELAYED)", "(WAITING, DELAYED)", "no answer", "stuck_app", 0
     ),

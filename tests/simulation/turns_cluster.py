@@ -109,6 +109,7 @@ class TurnsSimulation(cluster.Simulation):
         self.folds, self.compaction_interval_seconds, self.compaction_log_bytes = False, 0.0, 0
         self.calls_per_second = 1.0 if quiescent else rng.choice((5.0, 20.0))
         self.short_run_share, self.new_session_share = rng.choice((0.0, 0.3)), rng.choice((0.02, 0.2))
+        self.run_seconds_max = 0.04
         self.in_next_run: Callable[[ObjectServer], float] | None = None
         self.model = Model({} if self.kind is Hall else dict(INITIAL_STOCK))
         self.writes: dict[bytes, Write] = {}
@@ -163,7 +164,7 @@ class TurnsSimulation(cluster.Simulation):
     def _play_crowd(self) -> None:
         """Callers without sessions send more calls than the turns can run."""
         self.short_run_share, self.new_session_share, self.calls_per_second = 1.0, 0.0, 1000.0
-        self.run_seconds = lambda _: 0.05  # type: ignore[method-assign, assignment]
+        self.run_seconds_max = 0.1
         crowd, caller = [Caller(self, has_session=False) for _ in range(6)], Caller(self, has_session=True)
         for one in (*crowd, caller):
             one.act()
@@ -307,6 +308,19 @@ class TurnsSimulation(cluster.Simulation):
         stuck.crash_and_return(stuck.life)
         self.agenda.run_until(self.now + 1.0)
 
+    def _play_quarantined_leader(self) -> None:
+        """The leader enters quarantine, and can't hand over for a while. It must not begin turns without a pause."""
+        self._wait_for(self._send("look", 1))
+        leader, self.run_seconds_max = self._leader, 0.0
+        self.injector.cut(self.injector.around(leader.id), 0.5)
+        leader.at_once(leader.enter_quarantine)
+        write = self._send("note", 2)
+        self.agenda.run_until(self.now + 0.5)
+        require(self.counters["turn"] < 40, f"the leader has begun {self.counters['turn']} futile turns")
+        self._wait_for(write)
+        leader.crash_and_return(leader.life)
+        self.agenda.run_until(self.now + 1.0)
+
     def _play_stuck_app(self) -> None:
         """The leader's app is busy, so a turn can't start. Its caller must learn in time that nothing was written."""
         self._wait_for(self._send("look", 1))
@@ -321,6 +335,7 @@ class TurnsSimulation(cluster.Simulation):
 
     def run_seconds(self, leader: ObjectServer) -> float:
         """Return the duration of a run that begins, and sometimes end the session of one of its calls."""
+        self.count("turn")
         act, self.in_next_run = self.in_next_run, None
         if act is not None:
             return act(leader)
@@ -328,7 +343,7 @@ class TurnsSimulation(cluster.Simulation):
         if sessions and self.injector.is_active and self.rng.random() < 0.2:
             self._submit(CallKind.CLOSE_SESSION, b"", self.rng.choice(sessions), seconds=1.0)
         is_slow = self.injector.is_active and self.rng.random() < 0.02
-        return self.rng.uniform(0.0, 1.5 if is_slow else 0.04)
+        return self.rng.uniform(0.0, 1.5 if is_slow else self.run_seconds_max)
 
     def _lose_outcomes(self) -> None:
         """Let the leader append entries that reach no follower, and then depose it."""
