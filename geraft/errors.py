@@ -189,9 +189,9 @@ class Refused(Rejected):
         if amount > self.balance:
             raise Refused(f"the balance is {self.balance}")
 
-    The refusal is the result of the log entry, so it must be the same on every node: raise it before you change any
-    state, and let it depend on the state and the command only. The caller always gets a plain Refused, even if you
-    raise a subclass.
+    In a replicated object, the refusal discards the changes of the command. In process_write, it must be the same on
+    every node: raise it before you change any state, and let it depend on the state and the command only. The caller
+    always gets a plain Refused, even if you raise a subclass.
     """
 
     _is_unsupported_call = False
