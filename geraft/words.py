@@ -28,6 +28,14 @@ def in_words(command: bytes) -> str | None:
         return _describe_database_command(command)
     if (words := describe_command(command)) is not None:
         return words
+    if command.startswith(b"\xc1oc"):  # looks like the outcome of a call, whose decoder is imported only here
+        from geraft.objects.outcomes.entries import is_outcome, read_outcome
+
+        if is_outcome(command):
+            outcome = read_outcome(command)
+            if not outcome.call:
+                return "a call that was too large" if outcome.answer else "changes by time_passed or __init__"
+            command = outcome.call
     if command[1:2] == b"\xc4":  # looks like a call of a replicated object, whose decoder is imported only here
         from geraft.objects.calls import describe_call
 

@@ -44,7 +44,7 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool, accep
 
     The command first reads the snapshot, the pages of the databases and the log. If they do not give the whole state,
     it fails and changes nothing. For a node with --snapshots, first copy its snapshots into DIR/snapshots, so that they
-    can be verified. If an older snapshot must be used, commands run again, and an edited class may raise ClassEdited.
+    can be verified.
 
     The store becomes the beginning of a new cluster with a new id. Other nodes of the old cluster can't join it with
     their data: they have to start with empty stores. The recovered node stops if it finds the old cluster running,

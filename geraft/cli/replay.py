@@ -18,6 +18,7 @@ from geraft.admin.command import AppFactoryParam, Failed, explain_state_errors, 
 from geraft.cli.data import print_data, structures_over
 from geraft.cli.log_stores import open_log_store
 from geraft.cli.progress import progress_bar
+from geraft.errors import ClassEdited
 from geraft.files import new_file
 from geraft.storage.node_files import check_no_node_file, find_snapshots
 
@@ -80,7 +81,8 @@ def replay(
 
     The command reports the first entry after which the state differs from the hashes in the log. An exception of
     process_write ends the replay at that entry. If the app keeps its state on disk, FACTORY must create it in an empty
-    location.
+    location. For a replicated class, the log has the outcomes of its commands. Calls that geraft 0.8.0 or earlier has
+    logged run again, and only if GERAFT_ACCEPT_EDITS names the class.
 
     The command needs space for three copies of the state in the temporary directory, which TMPDIR selects.
 
@@ -247,6 +249,8 @@ def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, las
             show(index - first_index + 1)
 
         def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
+            if isinstance(error, ClassEdited):
+                raise Failed(str(error))
             raise Failed(f"process_write of entry {index} raised {error!r}")
 
     applier = Applier(app, storage, retry_seconds=1.0, retry_max_seconds=1.0, on_crash=lambda error: None)

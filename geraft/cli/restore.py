@@ -138,6 +138,11 @@ def restore(
 
     For a site, the variables GERAFT_DIRECTORY, GERAFT_MEMBERS and GERAFT_BACKUP_URL replace the options and the source.
 
+    For a replicated object, the restore runs no command, so --app may name an empty class with the same name and base
+    class. Its module must register the types that the data contains. Data of geraft 0.8.0 or earlier needs the class of
+    that time. If the restore has to run calls of such a release again, it stops unless GERAFT_ACCEPT_EDITS names the
+    class, which declares that the class is unedited and keeps no data in global variables or class attributes.
+
     The directory may exist already. geraft serve may get the same --bootstrap. Without --bootstrap, a node that was not
     restored refuses to start.
 

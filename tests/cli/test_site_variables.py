@@ -128,7 +128,7 @@ def test_data_of_another_class_is_neither_run_nor_restored_as_structures(run: Ru
         run("backup monday")
     with pytest.raises(Failed, match="name its class"):
         run("db drop default --yes")
-    with pytest.raises(Failed, match="repeat the command with --app MODULE:Shop"):
+    with pytest.raises(Failed, match="--app MODULE:CLASS"):
         run("db export copy")
     with pytest.raises(Failed, match="repeat the command with --app MODULE:Shop"):
         run("db export copy --app geraft.structures:Structures")
@@ -140,14 +140,15 @@ def test_data_of_another_class_is_neither_run_nor_restored_as_structures(run: Ru
 
 
 @pytest.mark.slow
-def test_export_needs_the_class_only_if_the_site_has_its_own(run: Run) -> None:
+def test_export_needs_the_class_only_if_it_has_another_name(run: Run) -> None:
     pytest.importorskip("apsw", reason="make .venv/dev installs it")
     run("db import old.sqlite3")
     assert "exported 8192 bytes" in run("db export copy")
     with Site("n1", Grown).open() as store:
         store.sell()
-    with pytest.raises(Failed, match="--app MODULE:CLASS"):
-        run("db export second")
+    assert "exported 8192 bytes" in run("db export second")
+    with Site("n1", Grown).open() as store:
+        assert store.sold() == 1
 
 
 @pytest.mark.slow
@@ -158,11 +159,10 @@ def test_class_that_kept_the_name_structures_loses_nothing_in_a_restore(run: Run
         store.sell()
         run("backup late")
         store.list("notes").append("Hello")
-    with pytest.raises(Failed, match="sell"):
-        run("restore early --log n1", DIRECTORY="new/n1")
-    run("restore late --log n1", DIRECTORY="new/n1")
-    with Site("new/n1", Grown).open() as store:
-        assert (store.sold(), list(store.list("notes"))) == (2, ["Hello"])
+    for backup in ("early", "late"):
+        run(f"restore {backup} --log n1", DIRECTORY=f"from {backup}/n1")
+        with Site(f"from {backup}/n1", Grown).open() as store:
+            assert (store.sold(), list(store.list("notes"))) == (2, ["Hello"])
 
 
 @pytest.mark.slow

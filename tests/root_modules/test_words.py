@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import geraft
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import Refused
 from geraft.kv import put
 from geraft.objects import MethodCall, method_calls
+from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Kind, encode_request
 from geraft.sql import Statement
 from geraft.sql.statements import pack_statements
@@ -32,6 +34,19 @@ def test_commands_of_each_kind_are_described() -> None:
     insert = Statement("insert into dogs values (?)", ["Cleo"])
     both = pack_statements([insert, Statement("delete from cats")])
     assert in_words(both) == "insert into dogs values (?) ['Cleo']; delete from cats"
+
+
+class Clock(Bank):
+    def time_passed(self) -> None:
+        self.balance += 1
+
+
+def test_outcomes_are_described_by_their_calls() -> None:
+    app = ObjectApp(Clock)
+    app.feature_level_raised(FEATURE_LEVEL)
+    (deposit,) = record(Clock, lambda bank: bank.deposit(5)).commands
+    outcomes = app.entries_for(deposit, 1) + app.entries_for(None, 1)
+    assert list(map(in_words, outcomes)) == ["Clock.deposit(5)", "changes by time_passed or __init__"]
 
 
 def test_commands_of_databases_are_described_without_pages() -> None:
