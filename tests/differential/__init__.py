@@ -22,7 +22,8 @@ subclass_calls      a subclass of Structures and its generators
 values              keys, values and numbers for objects
 
 The effect of an entry must depend only on the log. A generated log includes large commands, batched commands, and
-commands that are refused or raise. Each replica is treated differently, so that it exposes a different kind of bug:
+commands that are refused or raise. From feature level 8 on, the reference runs the commands of a user's class, and the
+log has their outcomes. Each replica is treated differently, so that it exposes a different kind of bug:
 
 - The reference is never interrupted, and its answers supply valid claims and values for later commands. It finds a
   command that no node can apply.

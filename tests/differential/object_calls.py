@@ -53,7 +53,9 @@ class ObjectCalls:
 
     @classmethod
     def make_app(cls) -> RaftApp:
-        return to_raft_app(ObjectApp(cls.kind))
+        app = ObjectApp(cls.kind)
+        app.accept_old_calls()
+        return to_raft_app(app)
 
     @classmethod
     def ask(cls, app: RaftApp, query: str, *arguments: Any) -> Any:

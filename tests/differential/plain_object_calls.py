@@ -82,7 +82,7 @@ class Ledger(geraft.ReplicatedObject):
     @geraft.command
     def thing_append(self, key: Any, value: Any) -> Any:
         """Change a stored argument of an earlier call in place."""
-        if type(self.things.get(key)) is not list:
+        if not isinstance(self.things.get(key), list):
             self.things[key] = []
         self.things[key].append(value)
         return self.things[key]

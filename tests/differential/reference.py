@@ -10,7 +10,9 @@ from typing import Any
 from differential.entries import Check, Entry, Finding, Machine, describe, is_failure
 from differential.replicas import Replica
 from geraft.app import LogTime
+from geraft.common.level_rules import RULES
 from geraft.common.versions import FEATURE_LEVEL
+from geraft.objects.app import ObjectApp
 from geraft.replicated.costly_commands import CostlyCommand
 
 RISING = 0
@@ -58,6 +60,7 @@ class Reference(Replica):
                 self._append(level=self._rises.pop(0)[1])
             elif draw < 0.02:
                 self._append()
+                self._take_turn(None)
             elif draw < 0.05:
                 self._append(check=Check.HASH)
             elif draw < 0.055:
@@ -71,16 +74,28 @@ class Reference(Replica):
 
     def write(self, command: bytes) -> bytes | str:
         """Append the command, and return its answer."""
-        answer = self._append(command).answer
+        answer = (self._take_turn(command) or self._append(command)).answer
         return "the command was left out" if answer is None else answer
+
+    def _take_turn(self, call: bytes | None) -> Entry | None:
+        """Append the outcome of a user's command, or of time_passed if `call` is None. Return None if there is none."""
+        app = getattr(self.app, "app", None)
+        if not (isinstance(app, ObjectApp) and RULES[self.level].outcomes and (call is None or app.is_own_call(call))):
+            return None
+        if call is not None and self.random.random() < 0.3:
+            self._append()
+        entries = [self._append(command, holds_time=True) for command in app.entries_for(call, len(self.log) + 1)]
+        return entries[-1] if entries else None
 
     def count(self, label: str, outcome: Any) -> None:
         """Record the outcome of a call. None is the result of a command that has nothing to report."""
         is_empty = outcome is not None and not outcome
         self.shares[label]["refused" if is_failure(outcome) else "empty" if is_empty else "effective"] += 1
 
-    def _append(self, command: bytes | None = None, *, check: Check | None = None, level: int = 0) -> Entry:
-        if not self.log or self.random.random() < 0.5:
+    def _append(
+        self, command: bytes | None = None, *, check: Check | None = None, level: int = 0, holds_time: bool = False
+    ) -> Entry:
+        if not holds_time and (not self.log or self.random.random() < 0.5):
             self._pass_time()
         self.level = level or self.level
         self.log.append(entry := Entry(len(self.log) + 1, self.level, self.time, command, check))

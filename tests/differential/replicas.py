@@ -17,6 +17,7 @@ from greenlet import getcurrent, greenlet
 from differential.entries import Check, Difference, Entry, Machine, contrast, is_failure
 from geraft.app import DiskRaftApp, LogTime
 from geraft.errors import Refused
+from geraft.objects.outcomes.entries import is_outcome
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.costly_commands import CostlyCommand
 from geraft.runtime.extension import extension_of
@@ -200,11 +201,14 @@ class Replica:
 
 
 class SparedReplica(Replica):
-    """Gets no command whose caller saw it fail. So it never undoes one, and shows failed calls that had an effect."""
+    """Gets no command whose caller saw it fail. So it never undoes one, and shows failed calls that had an effect.
+
+    It gets every outcome, as outcomes are numbered, and may include changes of time_passed.
+    """
 
     def _apply_command(self, entry: Entry) -> None:
         assert entry.answer is not None
-        if not is_failure(self.machine.outcome(entry.answer)):
+        if is_outcome(entry.command or b"") or not is_failure(self.machine.outcome(entry.answer)):
             super()._apply_command(entry)
 
 

@@ -121,7 +121,7 @@ class Shop(Structures):
 
 def _appended(stored: Any, value: Any) -> list[Any]:
     """Append to a stored list in place, and return it; a new list in place of any other value."""
-    items = stored if type(stored) is list else []
+    items = stored if isinstance(stored, list) else []
     items.append(value)
     del items[:-KEPT]
     return items
@@ -140,6 +140,11 @@ class ShopCalls(StructureCalls):
     @classmethod
     def read_state(cls, app: RaftApp) -> dict[str, Any]:
         return {**super().read_state(app), "own attributes": Encoded(cls.ask(app, "attributes"))}
+
+    def list_sort(self) -> Arguments:
+        """Prefer the list of numbers, as the commands of Shop put unordered items into the other."""
+        name, is_reversed = super().list_sort()
+        return self.random.choice((name, "list a")), is_reversed
 
     def shop_book(self) -> Arguments:
         return self.name("dict"), self.values.key(), self.values.value()

@@ -52,6 +52,7 @@ from geraft.feeds.items import Compacted, FeedItem, FeedPage, FeedRequest
 from geraft.kv import KeyValueApp, compare_and_set, delete, get, list_pairs, put
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import read_answer
+from geraft.objects.history import method_calls
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
 from geraft.simple import FileRepository
@@ -82,6 +83,7 @@ from geraft.transport.serving import port
 from geraft.transport.serving.authorization import Authorizer
 from geraft.transport.serving.limits import ConcurrencyLimit, ServerLimits
 from geraft.transport.serving.port import FrameRouter
+from geraft.words import in_words
 
 HERE = Path(__file__).resolve().parent
 CORPUS = HERE / "corpus"
@@ -479,10 +481,25 @@ def shelf_calls() -> Calls:
     )
 
 
+def new_shelf() -> ObjectApp:
+    app = ObjectApp(Shelf)
+    app.feature_level_raised(FEATURE_LEVEL)
+    return app
+
+
+def shelf_outcomes() -> list[bytes]:
+    return [new_shelf().entries_for(call, 1)[-1] for call in shelf_calls().commands]
+
+
+def describe_outcome(data: bytes) -> None:
+    """Decode an outcome as tools do. Only a leader writes outcomes, so nodes apply no invalid ones."""
+    assert isinstance(in_words(data), str | None) and isinstance(method_calls(data), list)
+
+
 def command_object(data: bytes) -> None:
     """Apply any command. The entry must complete, and leave a state that can be stored."""
-    app = ObjectApp(Shelf)
-    reply = app.process_write(data, 1)
+    app = new_shelf()
+    reply = [app.process_write(entry, 1) for entry in app.entries_for(data, 1)][-1]
     assert isinstance(reply, bytes)
     again = ObjectApp(Shelf)
     again.restore(app.snapshot())
@@ -533,9 +550,9 @@ def restore_object(data: bytes) -> None:
 
 
 def object_snapshots() -> list[bytes]:
-    app = ObjectApp(Shelf)
+    app = new_shelf()
     for command in shelf_calls().commands:
-        app.process_write(command, 1)
+        app.process_write(app.entries_for(command, 1)[-1], 1)
     return [app.snapshot()]
 
 
@@ -646,6 +663,7 @@ TARGETS = {
             lambda: shelf_calls().commands,
             in_tree=False,
         ),
+        Target("object_outcome", describe_outcome, (), shelf_outcomes, in_tree=False),
         Target("object_query", query_object, (ReadFailed,), lambda: shelf_calls().queries, in_tree=False),
         Target("database_call", write_database, SQL_ERRORS, database_calls, in_tree=False),
         Target(
