@@ -31,6 +31,7 @@ SETTINGS = {
     "election_timeout_seconds": 0.4,
     "acceptable_pause_seconds": 30.0,
     "trailing_entries": 1,
+    "feature_level_max": 7,
 }
 
 

@@ -19,6 +19,7 @@ from typing import Any
 from unittest.mock import ANY
 
 import pytest
+from released import Export, run
 
 from geraft import FileRepository, FileStorage, SqliteStorage
 from geraft.backups.joints import Stamp
@@ -52,6 +53,15 @@ COMMITS = list(tomllib.loads((STORES.parent / "releases.toml").read_text()).valu
 FROM_0_7_0 = [pytest.param("a900b93", marks=pytest.mark.extended), "cc549f3"]
 """The releases from 0.7.0 on, as parameters of tests. CI takes only the newest."""
 FROM_0_6_0 = [pytest.param("d450a23", marks=pytest.mark.extended), *FROM_0_7_0]
+CLASSES = {"objects": "Bank", "outcomes": "Till", "subclass": "Stall", "variables": "Shop"}
+CLASSES |= {"declared_variables": "Depot", "declared_from_start": "Depot"}
+"""The parts whose logs end with calls of a user's class, and the name of that class."""
+REFUSALS = {
+    "variables": "ConfigError: the snapshot has the global variable or class attribute",
+    "declared_variables": "ConfigError: Depot has replicated_variables",
+    "declared_from_start": "ConfigError: Depot has replicated_variables",
+}
+"""The parts whose classes have variables, with the error for the unchanged class. Only a snapshot opens them."""
 READ = """
 import json, sys
 from pathlib import Path
@@ -141,17 +151,55 @@ def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
     return [pytest.mark.extended] if (release, part) in repetitions else []
 
 
-@pytest.mark.parametrize(("release", "part"), [pytest.param(*each, marks=tier_of(*each)) for each in parts()])
+@pytest.mark.parametrize(
+    ("release", "part"), [pytest.param(*each, marks=tier_of(*each)) for each in parts() if each[1] not in REFUSALS]
+)
 def test_data_of_an_earlier_release_is_complete(release: str, part: str, tmp_path: Path) -> None:
     if part == "cluster":
         pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
         if sys.platform != "linux":
             pytest.skip("RocksdbStorage needs Linux")
     held = unpack(release, part, tmp_path)
-    for life in ("first", "second"):  # the second time the store has the present format
-        assert read(part, tmp_path) == held, f"in its {life} life"
+    accepts = f"import os; os.environ['GERAFT_ACCEPT_EDITS'] = {CLASSES[part]!r}" if part in CLASSES else ""
+    for life, prelude in (("first", accepts), ("second", "")):  # the second time the store has the present format
+        assert read(part, tmp_path, prelude=prelude) == held, f"in its {life} life"
         if part in ("structures", "sql", "objects"):
             assert stored_level(tmp_path / part / "n1") == FEATURE_LEVEL
+
+
+SNAPSHOT = """
+import importlib, sys, geraft
+programs, name, node = sys.argv[1:]
+sys.path.append(programs)
+kind = getattr(importlib.import_module(name.lower()), name)
+with geraft.open(node, kind, id="n1", listen="127.0.0.1:0") as opened:
+    opened.node.wait_for_leader(60)
+    opened.node.read_index()
+    opened.node.take_snapshot()
+"""
+
+
+@pytest.mark.parametrize(
+    ("release", "part"),
+    [
+        pytest.param(release, part, marks=[] if release == COMMITS[-1] else [pytest.mark.extended])
+        for release, part in parts()
+        if part in CLASSES
+    ],
+)
+def test_stored_calls_are_refused_until_their_release_has_made_a_snapshot(
+    release: str, part: str, tmp_path: Path, export: Export
+) -> None:
+    held, node = unpack(release, part, tmp_path), tmp_path / part / "n1"
+    with pytest.raises(AssertionError, match=REFUSALS.get(part, "ClassEdited: .*GERAFT_ACCEPT_EDITS")):
+        read(part, tmp_path)
+    programs = shutil.copytree(STORES, tmp_path / "programs", ignore=shutil.ignore_patterns("*.xz", "__pycache__"))
+    release = "cc549f3" if release == "614f0cd" else release  # the refused start has migrated the log of 0.1.0
+    run(export(release, "geraft"), "-c", SNAPSHOT, programs, CLASSES[part], node)
+    shutil.copytree(STORES / "converted", programs, dirs_exist_ok=True)
+    for life in ("first", "second"):
+        assert read(part, tmp_path, programs) == held, f"in its {life} life"
+        assert stored_level(node) == FEATURE_LEVEL
 
 
 @pytest.mark.parametrize("release", ["f8d2845", "2957283"])
@@ -345,6 +393,7 @@ def test_stored_learner_has_its_mark_and_a_cut_log(release: str, tmp_path: Path)
 def test_stored_mark_of_an_own_class_keeps_the_default_class_out(release: str, tmp_path: Path) -> None:
     unpack(release, "own_class", tmp_path)
     node = tmp_path / "own_class" / "n1"
+    (node / "log.db.app").unlink(missing_ok=True)
     with pytest.raises(ConfigError, match="has a class of its own"):
         check_default_class(str(node))
     (node / "own-class").unlink()
@@ -363,17 +412,6 @@ def test_stored_declared_variables_have_the_intended_outcomes(release: str, tmp_
     state = stored_state(tmp_path / "declared_variables" / "n1")
     assert 0 < state.base.index <= state.snapshots[-1].last_entry.index < state.last_entry.index
     assert not stored_state(tmp_path / "declared_from_start" / "n1").snapshots
-
-
-@pytest.mark.parametrize("has_marker", [True, pytest.param(False, marks=pytest.mark.extended)])
-def test_stored_marker_of_a_declaration_turns_off_the_search_for_variables(has_marker: bool, tmp_path: Path) -> None:
-    unpack("a900b93", "declared_from_start", tmp_path)
-    part = tmp_path / "declared_from_start"
-    if not has_marker:
-        (part / "n1" / "snapshots" / "declared-from-start").unlink()
-    done = run_script(READ, [part.name, str(part)], python_path=[STORES], timeout_seconds=240)
-    assert done.returncode == 0, done.stderr
-    assert ('add "call_count" to replicated_variables' in done.stderr) != has_marker
 
 
 @pytest.mark.parametrize("part", ["continuous_backup", "encrypted_backup"])
@@ -621,29 +659,6 @@ def test_migration_that_was_killed_at_any_event_loses_nothing(
             break
         assert_migration_completes(part, directory, held)
     assert number > 2
-
-
-EDITS = {
-    "result": ('{"total": self.cents}', '{"total": cents}'),
-    "refusal": ('raise Refused("the amount is negative")', "return {}"),
-    "state": ("append(text)", "append(text.upper())"),
-    "failure": ("//= ways", "//= ways or 2"),
-}
-"""For each kind of outcome, an edit of till.py that changes it."""
-
-
-@pytest.mark.parametrize("outcome", EDITS)
-def test_replay_is_compared_with_the_stored_outcomes(outcome: str, tmp_path: Path) -> None:
-    held = unpack("2957283", "outcomes", tmp_path)
-    shutil.copy(STORES / "stored_data.py", tmp_path)
-    source, (old, new) = (STORES / "till.py").read_text(), EDITS[outcome]
-    assert old in source
-    (tmp_path / "till.py").write_text(source.replace(old, new))
-    if outcome == "failure":  # a single node undoes a failed call that succeeds in the replay
-        assert read("outcomes", tmp_path, programs=tmp_path) == held
-    else:
-        with pytest.raises(AssertionError, match="ClassEdited: "):
-            read("outcomes", tmp_path, programs=tmp_path)
 
 
 @pytest.mark.extended

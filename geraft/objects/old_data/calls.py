@@ -22,7 +22,7 @@ def old_call_error(class_name: str, index: int) -> ClassEdited:
     """Return the error for an old call in the entry at `index`, which the operator has not accepted."""
     return ClassEdited(
         f"entry {index} calls a command of {class_name}, and was written by geraft 0.8.0 or earlier, which stored no"
-        " outcomes. No snapshot includes it. Nothing is lost. Either run the earlier release, stop all writes, and run"
+        " outcomes. No snapshot includes it. Nothing is lost. Either run geraft 0.8.0, stop all writes, and run"
         " `geraft snapshot` for each node, or make a full backup with it. Or, if the class is unedited since that call"
         f" and keeps no data in global variables or class attributes, set {VARIABLE}={class_name} once to run the"
         " calls again. See docs/operations/upgrades.md"

@@ -71,7 +71,10 @@ def load_with_variables(make: Callable[[], Any], class_name: str, snapshot: byte
             attribute += "_"
         taken.add(attribute)
         if attribute in initial and not has_own_snapshot(type(state)):
-            attributes[attribute] = _merge(pieces.get(name, initial[attribute]), initial[attribute], pieces)
+            if name in pieces:
+                attributes[attribute] = _merge(pieces[name], initial[attribute], pieces)
+            else:
+                attributes.pop(attribute, None)
         elif name in pieces and not type(state)._geraft_has_no_variables:
             own = ", remove snapshot() but keep restore()" if has_own_snapshot(type(state)) else ""
             raise ConfigError(  # after a StorageForeign, the node would replay the log instead

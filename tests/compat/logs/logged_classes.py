@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any
 
 from geraft import Refused, ReplicatedObject, command, query, register_type
 from geraft.structures import Structures
@@ -62,12 +62,11 @@ class Journal(ReplicatedObject):
         return min(self.holds.values(), default=None)
 
 
-class Tally(ReplicatedObject, replicated_variables=["Tally.marks"]):
-    """An object with a declared variable."""
-
-    marks: ClassVar[list[str]] = []
+class Tally(ReplicatedObject):
+    """When its logs were recorded, `marks` was a class attribute that the class had declared as replicated."""
 
     def __init__(self) -> None:
+        self.marks: list[str] = []
         self.count = 0
 
     @command
@@ -139,3 +138,57 @@ class Market(Structures):
         if count > 9:
             raise LookupError("this call is undone")
         return order
+
+
+class Pantry(Structures):
+    """Its commands cause each kind of change that an outcome can have. It has logs from level 8 on."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.shelves: dict[str, list[Any]] = {"top": [], "bottom": ["salt"]}
+        self.labels = {"salt"}
+        self.last: Booking | None = Booking("nothing", 0.0)
+        self.dict("recipes")["soup"] = ["water"]
+
+    @command
+    def store(self, shelf: str, item: str) -> int:
+        self.shelves.setdefault(shelf, []).insert(0, item)
+        self.labels.add(item)
+        if self.last is not None:
+            self.last.value = item
+        self.dict("recipes")["soup"].append(item)
+        self.dict("fresh").set(item, self.context.index, ttl_seconds=5)
+        return self.counter("stored").add()
+
+    @command
+    def clear_out(self) -> None:
+        del self.shelves["bottom"]
+        self.labels.clear()
+        self.last = None
+        self.was_cleared = True
+
+    @query
+    def content(self) -> list[Any]:
+        return [self.shelves, sorted(self.labels), self.last, getattr(self, "was_cleared", False)]
+
+
+class Slate(ReplicatedObject):
+    """An object with a format of its own. It has logs from level 8 on."""
+
+    def __init__(self) -> None:
+        self.text = ""
+
+    @command
+    def write(self, text: str) -> int:
+        self.text += text
+        return len(self.text)
+
+    @query
+    def content(self) -> str:
+        return self.text
+
+    def snapshot(self) -> bytes:
+        return self.text.encode()
+
+    def restore(self, snapshot: bytes) -> None:
+        self.text = snapshot.decode()

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgpack
 from replay import CLASSES, HERE, Log, register_generated_types, replay, replica_of
-from scripts import SCRIPTS, Writer
+from scripts import OUTCOME_SCRIPTS, SCRIPTS, Writer
 
 from geraft.core.entries import EntryKind, EntryTime
 from geraft.kv import list_pairs
@@ -32,11 +32,12 @@ GENERATED = {"structures": 500, "sql": 150, "databases": 80}
 
 
 def scripted(name: str, levels: Sequence[int]) -> Writer:
-    app, script = SCRIPTS[name]
+    app, script = (SCRIPTS | OUTCOME_SCRIPTS)[name]
     log = Writer(app, has_large_calls=levels in ([1], [2]))
     for level in levels:
         log.raise_level(level)
-        script(log)
+        if level >= 8 or name != "pantry":
+            script(log)
     return log
 
 
@@ -72,9 +73,9 @@ def queries_of(log: Writer) -> list[bytes]:
 
     if log.app == "kv":
         return [list_pairs("")]
-    if log.app in ("Journal", "Tally"):
-        return [log.packed("content")]
-    queries = []
+    queries = [log.packed("content")] if hasattr(CLASSES.get(log.app), "content") else []
+    if log.app in ("Journal", "Tally", "Slate"):
+        return queries
     with replica_of(log.app, log.batches) as replica:
 
         def read(query: bytes) -> bytes:
@@ -101,8 +102,9 @@ def queries_of(log: Writer) -> list[bytes]:
 
 def write(name: str) -> dict[str, Log]:
     levels = [int(level) for level in name.split("-")[1:]]
-    writers = {script: scripted(script, levels) for script in (SCRIPTS if any(levels) else ["cluster", "structures"])}
-    if len(levels) == 1 and levels[0]:
+    scripts = OUTCOME_SCRIPTS if 8 in levels else SCRIPTS if any(levels) else ["cluster", "structures"]
+    writers = {script: scripted(script, levels) for script in scripts}
+    if len(levels) == 1 and 0 < levels[0] < 8:
         writers |= {f"generated {machine}": generated(machine, levels[0]) for machine in GENERATED}
     for log in writers.values():
         log.check(full=True)

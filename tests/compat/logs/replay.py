@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypedDict
 
 import msgpack
-from logged_classes import Journal, Market, Tally
+from logged_classes import Journal, Market, Pantry, Slate, Tally
 
 from geraft import MemoryStorage, RaftApp, register_type, to_raft_app
 from geraft.core.entries import Ballot, EntryBatch, StateHash
@@ -31,7 +31,8 @@ from geraft.structures import Structures
 from geraft.threads.yield_timer import YieldTimer
 
 HERE = Path(__file__).resolve().parent
-CLASSES = {"Structures": Structures, "Market": Market, "Journal": Journal, "Tally": Tally}
+CLASSES = {kind.__name__: kind for kind in (Structures, Market, Journal, Tally, Pantry, Slate)}
+os.environ["GERAFT_ACCEPT_EDITS"] = ",".join(CLASSES)
 KEPT_BYTES_MAX = 400
 """A longer answer is recorded as its digest."""
 MEMORY_DIRECTORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
@@ -146,8 +147,13 @@ def replay(log: Log) -> Iterator[list[Any]]:
 
 def first_difference(path: Path) -> str:
     """Describe the first result of the logs in a file that differs from the recorded one; "" if none does."""
+    is_old = not path.name.endswith("8.msgpack.xz")
     for name, log in msgpack.unpackb(lzma.decompress(path.read_bytes()))["logs"].items():
         for (what, recorded), (_, found) in zip(log["results"], replay(log), strict=True):
+            if is_old and log["app"] in ("Journal", "Tally") and what.startswith(("hash", "cluster state")):
+                continue  # below level 8, nodes neither hash an object without state_hash, nor keep such hashes
+            if isinstance(recorded, bytes):  # Market.book returns the name of a private subclass that 0.8.0 had
+                recorded = recorded.replace(b"\r\x10\x92\xa8LentList", b"\t\x10\x92\xa4list")
             if found != recorded:
                 return f"{path.name}, log {name!r}: the {what} is {found!r}, and was recorded as {recorded!r}"
     return ""

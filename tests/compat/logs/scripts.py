@@ -6,7 +6,7 @@ import math
 import re
 from typing import Any
 
-from replay import CLASSES
+from replay import CLASSES, replica_of
 
 from geraft.core.entries import EntryBatch, EntryKind, EntryTime, StateCheck
 from geraft.kv import put
@@ -74,9 +74,21 @@ class Writer:
 
     def write(self, command: bytes, *, is_checked: bool = True) -> None:
         self.pass_time(0.001)
-        self.append(EntryKind.COMMAND, command)
+        for entry in self.outcomes(command) if self.level >= 8 and self.app in CLASSES else [command]:
+            self.append(EntryKind.COMMAND, entry)
         if is_checked:
             self.check()
+
+    def outcomes(self, *calls: bytes) -> list[bytes]:
+        """Return the entries of a leader's turn with these calls of the user's commands; for level 8 and above."""
+        from geraft.objects.state_machine.runner import RunPlan
+
+        self.append(EntryKind.NOOP)  # the calls run at the time of their entries
+        with replica_of(self.app, self.batches) as replica:
+            for batch in self.batches:
+                list(replica.apply(batch))
+            app = replica.app.app
+            return app.run_calls(RunPlan(1, app.context.time, self.next_index, seconds_max=math.inf), list(calls))
 
     def packed(self, name: str, *arguments: Any) -> bytes:
         """Encode a call without the checks of a caller."""
@@ -153,6 +165,10 @@ def journal(log: Writer) -> None:
     for costly in (nested(31), [2**20_000], {(2**61 - 1) * number for number in range(1, 400)}):
         log.call("measure", costly)
         log.write(pack_batch([log.packed("measure", costly)]))
+    if log.level >= 8:
+        log.pass_time(10)
+        (changes_of_time_passed,) = log.outcomes()
+        log.append(EntryKind.COMMAND, changes_of_time_passed)
     if log.has_large_calls:
         log.write(pack_batch([log.packed("pad", 64 * MIB), log.packed("draw")]))
 
@@ -177,6 +193,29 @@ def market(log: Writer) -> None:
         log.call("order", "tea", count)
     log.pass_time(5, wall_seconds=100)
     log.call("order", "rice", 1)
+
+
+def pantry(log: Writer) -> None:
+    log.call("store", "top", "tea")
+    log.write(pack_batch([log.packed("store", "top", "rice"), log.packed("store", "new", "oil")]))
+    log.append(EntryKind.COMMAND, log.packed("store", "top", "a call that the leader has not run"))
+    log.append(EntryKind.COMMAND, log.packed("cache_set", "pages", {"built in": 1}))
+    log.pass_time(10)
+    session = 2**40
+    log.session(open_session_command(SessionLimits(), session))
+    (outcome,) = log.outcomes(log.packed("store", "bottom", "flour"))
+    for _ in range(2):  # the session answers the repetition
+        log.session(encode_session_write(session, 1, 1, outcome))
+    outcomes = log.outcomes(log.packed("store", "top", "expired"), log.packed("store", "top", "skipped"))
+    for writer, outcome in zip((session + 1, session), outcomes, strict=True):  # the first session does not exist
+        log.session(encode_session_write(writer, 2, 1, outcome))
+    log.call("clear_out")
+    log.call("clear_out")
+
+
+def slate(log: Writer) -> None:
+    for text in ("first", "", " second", None):
+        log.call("write", text)
 
 
 def structures(log: Writer) -> None:
@@ -321,3 +360,6 @@ SCRIPTS = {
     "sql": ("sql", sql),
 }
 """The app and the script of each log, by the name of the log."""
+OUTCOME_SCRIPTS = {name: SCRIPTS[name] for name in ("journal", "market")}
+OUTCOME_SCRIPTS |= {"pantry": ("Pantry", pantry), "slate": ("Slate", slate)}
+"""The scripts for level 8, which changes only how the commands of a user's class are applied."""

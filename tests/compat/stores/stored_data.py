@@ -747,9 +747,8 @@ def _cut_log(node: Any, write: Callable[[], object]) -> None:
 
 
 def write_variables(directory: Path) -> Held:
-    from shop import Shop
-
     import geraft.objects.carried_variables  # a release whose snapshots lack such variables ends here
+    from shop import Shop
 
     shop = geraft.open(directory / "n1", Shop, id="n1", members={"n1": address(0)}, config=Config(trailing_entries=1))
     shop.remove_banner()
