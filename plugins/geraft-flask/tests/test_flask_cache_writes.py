@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pickle
+from datetime import datetime
 from types import SimpleNamespace
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -90,6 +92,16 @@ def test_large_session_raises_and_keeps_the_earlier_one() -> None:
         with pytest.raises(CommandTooLarge):
             cache.set("ann", bytes(20_000))
         assert cache.get("ann") == "logged in"
+
+
+@pytest.mark.parametrize("value", [datetime(2027, 1, 11, 9, tzinfo=ZoneInfo("Europe/Berlin")), bytearray(b"x")])
+def test_session_keeps_a_value_that_the_cluster_would_refuse(value: Any) -> None:
+    app, cache = new_site(), GeraftCache("sessions")
+    app.extensions["geraft"] = PerProcess(MemoryCluster(Structures, feature_level=7).object)
+    app.session_interface = SimpleNamespace(cache=cache)
+    with app.app_context():
+        cache.set("ann", {"value": value})
+        assert repr(cache.get("ann")) == repr({"value": value})
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from datetime import datetime, timedelta, tzinfo
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -455,6 +456,16 @@ def test_retries_and_requeues_get_the_original_arguments(cluster: WatchedCluster
     assert tasks.records.requeue(run.id)
     drain(cluster, tasks, 1)
     assert seen == [3, 3, 3]
+
+
+def test_requeued_call_keeps_the_zone_of_an_argument(cluster: WatchedCluster, tasks: Tasks) -> None:
+    seen: list[str] = []
+    meeting = datetime(2027, 1, 11, 9, tzinfo=ZoneInfo("Europe/Berlin"))
+    run = tasks.task(retries=0)(lambda at: seen.append(repr(at)) or 1 / 0).later(meeting)
+    drain(cluster, tasks, 1)
+    assert tasks.records.requeue(run.id)
+    drain(cluster, tasks, 1)
+    assert seen == [repr(meeting)] * 2
 
 
 @pytest.mark.parametrize(
