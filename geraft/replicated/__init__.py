@@ -9,7 +9,7 @@ pending_entries.py   the entries that a lease read may pass
 state_hash.py        a hash of the state that is updated with each change
 layered_dict.py      a dict that commands change while a snapshot reads its earlier content
 seeded_dict.py       a dict that no choice of keys makes slow
-background_work.py   pauses and time budgets for side work, so that writes are not delayed
+background_work.py   pauses for side work, so that writes are not delayed
 costly_commands.py   commands that the leader applies first, because they may exhaust the nodes
 unknown_commands.py  handling of commands that the app does not know
 simple_adapter.py    what a node needs from the adapter of a SimpleRaftApp to make snapshots
