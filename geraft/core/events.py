@@ -287,6 +287,13 @@ class HeartbeatRequested:
 
 
 @frozen_dataclass
+class TimeHoldChanged:
+    """The leader is to give all new entries the present log time, or is to end that (LeaderClock.held)."""
+
+    is_held: bool
+
+
+@frozen_dataclass
 class Quiesced:
     """The group has become quiescent: the leader gets no ticks, and so sends no heartbeats (quiescence.py)."""
 
@@ -400,6 +407,7 @@ Event = (
     | ProcessHealth
     | ProcessStopping
     | HeartbeatRequested
+    | TimeHoldChanged
     | Quiesced
     | ChangeMembership
     | SnapshotCreated

@@ -77,6 +77,7 @@ from geraft.core.events import (
     SnapshotRecorded,
     StateHashed,
     Tick,
+    TimeHoldChanged,
     TransferRequested,
 )
 from geraft.core.leadership import Leadership
@@ -339,6 +340,7 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         ([Role.LEADER], HeartbeatRequested, _for_leader(replication.make_heartbeat_due)),
         ([Role.LEADER], Quiesced, _for_leader(quiescence.drop_exclusive_lease)),
         ([Role.LEADER], EntriesLoaded, _for_leader(replication.send_loaded)),
+        (EVERY_ROLE, TimeHoldChanged, time_entries.change_hold),
         (EVERY_ROLE, SnapshotCreated, compaction.record_created),
         (EVERY_ROLE, SnapshotRecorded, compaction.note_recorded),
         (EVERY_ROLE, SnapshotDamaged, compaction.note_damaged),

@@ -13,7 +13,7 @@ from geraft.core.effects import AlarmCause
 from geraft.core.entries import EntryKind
 
 if TYPE_CHECKING:
-    from geraft.core.events import DeadlineUpdated
+    from geraft.core.events import DeadlineUpdated, TimeHoldChanged
     from geraft.core.leadership import Leadership
     from geraft.core.state import RaftState
 
@@ -22,6 +22,12 @@ def update_deadline(raft: RaftState, updated: DeadlineUpdated) -> None:
     """Store the log time of the app's next deadline. Every server stores it, as any server may be the next leader."""
     raft.clock.record_applied(updated.time)
     raft.clock.due_us = updated.due_us
+
+
+def change_hold(raft: RaftState, event: TimeHoldChanged) -> None:
+    """Hold or release the time of new entries. A hold ends with the leadership."""
+    if (leader := raft.leadership) is not None:
+        leader.clock.held = leader.clock.hold(raft.now, raft.configuration) if event.is_held else None
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:

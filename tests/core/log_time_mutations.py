@@ -6,6 +6,20 @@ from broken_package import Mutation
 
 MUTATIONS = (
     Mutation(
+        "entries do not get the held time",
+        "log_time.py",
+        "        if self.held is not None:",
+        "        if False:",
+        ("test_rule_20_entries_get_the_held_time_and_a_deadline_before_it_stays_due",),
+    ),
+    Mutation(
+        "a held time counts as the time of an entry",
+        "log_time.py",
+        "self.stamp(now_seconds, configuration), stamped_us",
+        "self.stamp(now_seconds, configuration), self.stamped_us",
+        ("test_rule_20_entries_get_the_held_time_and_a_deadline_before_it_stays_due",),
+    ),
+    Mutation(
         "a new leader's clock starts with the log and ignores heartbeats",
         "log_time.py",
         "        if term == self._last_term and elapsed_us > self.latest.elapsed_us:\n",

@@ -23,7 +23,7 @@ from rule_helpers import answer_round, offer, record
 from geraft.core.effects import Alarm, Effect, Persist
 from geraft.core.election import start_pre_vote
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, EntryTime
-from geraft.core.events import Applied, DeadlineUpdated, Propose, SnapshotFetched, Tick
+from geraft.core.events import Applied, DeadlineUpdated, Propose, SnapshotFetched, Tick, TimeHoldChanged
 from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, RequestVoteReply
 from geraft.core.raft import Raft
 
@@ -257,6 +257,27 @@ def test_rule_15_new_leader_continues_with_the_calendar_of_the_last_entry() -> N
         raft.append(EntryBatch(term=raft.term, first_index=index, kind=EntryKind.NOOP, commands=(b"",), time=time))
         raft.clock.advance_to(EntryTime(5, 90))  # the app is there by now
     assert raft.clock.latest == EntryTime(6, 40)
+
+
+def test_rule_20_entries_get_the_held_time_and_a_deadline_before_it_stays_due() -> None:
+    raft = make_leader(matched="23")
+    lead_on(raft, 1.0)
+    step(raft, DeadlineUpdated(time=raft.clock.latest, due_us=500_000))
+    step(raft, TimeHoldChanged(is_held=True))
+    assert stamps(lead_on(raft, 1.0)) == [], "an entry for the deadline would get the held time"
+    step(raft, TimeHoldChanged(is_held=False))
+    (due,) = stamps(lead_on(raft, 0.5))
+
+    step(raft, TimeHoldChanged(is_held=True))
+    times = []
+    for token in (1, 2):
+        lead_on(raft, 1.0)
+        times += stamps(step(raft, Propose(token=token, commands=(b"x",))))
+    assert times[0] == times[1]
+    assert 0 < times[0].elapsed_us - due.elapsed_us <= 500_000
+    step(raft, TimeHoldChanged(is_held=False))
+    (later,) = stamps(step(raft, Propose(token=3, commands=(b"x",))))
+    assert later.elapsed_us - times[0].elapsed_us >= 1_900_000
 
 
 def test_rule_15_entry_advances_time_when_a_deadline_is_due() -> None:

@@ -9,7 +9,6 @@ import pytest
 from method_mutations import Mutation, break_method
 from turns_cluster import STORIES, run_seeds
 
-from geraft.core.log_time import LeaderClock
 from geraft.objects.extension import ObjectExtension
 from geraft.objects.outcomes import sealed
 from geraft.objects.state_machine.dispatcher import Dispatcher
@@ -80,9 +79,9 @@ MUTATIONS = {
     ),
     # A run and its entries have the same log time.
     "time is not held": Mutation(
-        LeaderClock.hold,
-        "return self.held",
-        "held, self.held = self.held, None\n        return held",
+        Turns.advance,
+        "        if not turn.has_started and",
+        "        loop.release_time()\n        if not turn.has_started and",
         WRONG,
         "faults",
         1,
