@@ -49,8 +49,10 @@ def environment_of(source: Path) -> dict[str, str]:
 class Node:
     """One `geraft serve` of any release."""
 
-    def __init__(self, id: str, directory: Path, bootstrap: str) -> None:
+    def __init__(self, id: str, directory: Path, bootstrap: str, app: str) -> None:
         self.id = id
+        self.variables: dict[str, str] = {}
+        self._app = app
         self.log_path = directory / f"{id}.log"
         self._directory = directory / id
         self._bootstrap = bootstrap
@@ -60,12 +62,12 @@ class Node:
         """Start it with the geraft of these sources, and an empty log file."""
         self.kill()
         options = ["--id", self.id, "--data-dir", str(self._directory), "--bootstrap", self._bootstrap]
-        options += ["--app", "journal:Journal", "--log-level", "info"]
+        options += ["--app", self._app, "--log-level", "info"]
         options += [part for setting in settings for part in ("--set", setting)]
         with self.log_path.open("w") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "geraft", "serve", *options],
-                env=environment_of(source),
+                env=environment_of(source) | self.variables,
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
@@ -153,11 +155,11 @@ class Writer:
 class Upgrade:
     """Three nodes, their writers, and the steps of an upgrade."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, app: str = "journal:Journal") -> None:
         self.members = dict(zip(IDS, free_addresses(len(IDS)), strict=True))
         self.seeds = ",".join(self.members.values())
         bootstrap = ",".join(f"{id}={address}" for id, address in self.members.items())
-        self.nodes = {id: Node(id, directory, bootstrap) for id in self.members}
+        self.nodes = {id: Node(id, directory, bootstrap, app) for id in self.members}
         self.client = Client(self.seeds, timeout_seconds=30.0)
         self._writers: list[Writer] = []
         self._running_writers: list[Writer] = []

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
+from typing import Any
 
 import pytest
-from rolling_upgrades import IDS, ROOT, STEP_SECONDS, Upgrade, export
+from rolling_upgrades import IDS, PROGRAMS, ROOT, STEP_SECONDS, Upgrade, environment_of, export
 from site_upgrades import Site
 
 from geraft import __version__
 from geraft.common.versions import FEATURE_LEVEL
+from geraft.errors import FeatureLevelTooLow
 from geraft.testing.cluster import wait_until
 from geraft.testing.patience import patient_except, using_limits
 
@@ -82,6 +86,102 @@ def test_site_is_upgraded_and_downgraded_without_a_failed_request(release_080: P
                     code = site.post(id, "code")
                     assert code["node"] == release
                     assert all(Path(file).is_relative_to(source) for file in code["files"])
+
+
+# Clusters with a class of the user
+
+
+class LedgerUpgrade(Upgrade):
+    """A cluster of 0.8.0 with the class Ledger. ledger: a proxy of the present release."""
+
+    def __init__(self, directory: Path, release_080: Path) -> None:
+        super().__init__(directory, "ledger:Ledger")
+        self._release_080 = release_080
+        spec: Any = spec_from_file_location("ledger", PROGRAMS / "ledger.py")
+        spec.loader.exec_module(module := module_from_spec(spec))
+        self.ledger = module.Ledger.over(self.client, timeout_seconds=STEP_SECONDS)
+
+    def add_with_080(self, *entries: str) -> None:
+        command = [sys.executable, str(PROGRAMS / "ledger.py"), self.seeds, *entries]
+        subprocess.run(command, env=environment_of(self._release_080), check=True, timeout=STEP_SECONDS)
+
+    def take_snapshots(self, *ids: str) -> None:
+        index = max(self.status(id).commit_index for id in ids)
+        for id in ids:
+            wait_until(f"{id} catches up", lambda id=id: self.status(id).last_applied >= index, STEP_SECONDS)  # type: ignore[misc]
+            self.client.take_snapshot(self.members[id])
+
+    def restart(self, id: str, source: Path) -> None:
+        self.nodes[id].stop()
+        self.nodes[id].start(source)
+
+    def assert_commands_wait_for_the_level(self) -> None:
+        with pytest.raises(FeatureLevelTooLow):
+            self.ledger.with_options(timeout_seconds=3).add("refused")
+
+    def assert_each_node_has(self, *entries: str) -> None:
+        for id in IDS:
+            self.lead(id)
+            assert self.ledger.all() == list(entries)
+
+
+@pytest.fixture
+def ledgers(tmp_path: Path, release_080: Path) -> Iterator[LedgerUpgrade]:
+    with closing(LedgerUpgrade(tmp_path, release_080)) as ledgers:
+        ledgers.start(release_080)
+        ledgers.add_with_080("first", "second")
+        ledgers.take_snapshots(*IDS)
+        yield ledgers
+
+
+def test_class_of_a_user_is_upgraded_by_snapshots_and_a_stop_of_all_nodes(ledgers: LedgerUpgrade) -> None:
+    for node in ledgers.nodes.values():
+        node.stop()
+    ledgers.start(ROOT, ids=["n1", "n2"])
+    assert ledgers.ledger.all() == ["first", "second"]
+    ledgers.assert_commands_wait_for_the_level()
+    ledgers.nodes["n3"].start(ROOT)
+    ledgers.wait_for_level(FEATURE_LEVEL)
+    assert ledgers.ledger.add("third") == 3
+    ledgers.assert_each_node_has("first", "second", "third")
+
+
+@pytest.mark.extended
+def test_rolling_upgrade_with_a_class_of_a_user_loses_nothing(ledgers: LedgerUpgrade, release_080: Path) -> None:
+    ledgers.restart("n1", ROOT)
+    ledgers.lead("n1")
+    ledgers.assert_commands_wait_for_the_level()
+    ledgers.lead("n3")
+    ledgers.add_with_080("third")
+    wait_until_logged(ledgers, "n1", "GERAFT_ACCEPT_EDITS=Ledger")
+    assert "GERAFT_ACCEPT_EDITS=Ledger" in ledgers.nodes["n1"].failure(ROOT)
+
+    ledgers.nodes["n1"].start(release_080)
+    ledgers.add_with_080("fourth")
+    ledgers.take_snapshots(*IDS)
+    for id in IDS:
+        ledgers.restart(id, ROOT)
+    ledgers.wait_for_level(FEATURE_LEVEL)
+    assert ledgers.ledger.add("fifth") == 5
+    ledgers.assert_each_node_has("first", "second", "third", "fourth", "fifth")
+
+
+@pytest.mark.extended
+def test_node_that_an_old_call_has_stopped_accepts_it_after_the_upgrade_of_the_others(ledgers: LedgerUpgrade) -> None:
+    ledgers.restart("n1", ROOT)
+    ledgers.lead("n3")
+    ledgers.add_with_080("third")
+    wait_until_logged(ledgers, "n1", "GERAFT_ACCEPT_EDITS=Ledger")
+    ledgers.take_snapshots("n2", "n3")
+    for id in ("n2", "n3"):
+        ledgers.restart(id, ROOT)
+    assert ledgers.ledger.all() == ["first", "second", "third"]
+
+    ledgers.nodes["n1"].variables = {"GERAFT_ACCEPT_EDITS": "Ledger"}
+    ledgers.nodes["n1"].start(ROOT)
+    ledgers.wait_for_level(FEATURE_LEVEL)
+    assert ledgers.ledger.add("fourth") == 4
+    ledgers.assert_each_node_has("first", "second", "third", "fourth")
 
 
 # Releases before 0.8.0
