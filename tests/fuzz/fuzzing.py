@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
+from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -450,7 +451,7 @@ class Shelf(geraft.ReplicatedObject):
 
     @geraft.command
     def put(self, name: str, thing: Any) -> Any:
-        self.things["last"] = thing
+        self.things["last"] = deepcopy(thing)
         self.things[name] = {name: thing}
         return self.things
 
