@@ -31,9 +31,6 @@ class CacheReader:
         kind = type(store)
         has_look_up = is_built_in(kind.cache_get.function)
         self._link = link = store._geraft_link_or_none() if has_look_up else None
-        self._has_plain_set = has_look_up and all(
-            is_built_in(one.function) for one in (kind.cache_set, kind.cache_set_limited)
-        )
         self._kept: KeptValues | None = None
         if link is not None and not link.reads_stale and (path := lease_path_of(node := link._shared.cluster)):
             reader = LeaseFileReader(path) if link.reads_under_lease else SoleVoterReader(node)
@@ -51,7 +48,7 @@ class CacheReader:
 
     def keep_written(self, items: dict[Any, Any], ttl_seconds: float | None, write: Callable[[], object]) -> None:
         """Call `write`, which sets the items. Keep the value of a single item; several could displace each other."""
-        if self._kept is not None and self._has_plain_set and len(items) == 1:
+        if self._kept is not None and len(items) == 1:
             ((key, value),) = items.items()
             if type(key) in TEXT:
                 self._kept.set(key, value, checked_ttl(ttl_seconds), write)

@@ -22,6 +22,7 @@ class_outline   compares two definitions of a class, to detect an edit within on
 command_future  CommandFuture: the pending result of an asynchronous command
 batch_sender    BatchSender: sends asynchronous commands in batches
 app             ObjectApp: runs the object as the state machine of a node
+app_view        AppView: what the node's hooks may use of that app
 extension       ObjectExtension: the hooks by which the node serves the object
 state_machine/  the parts of ObjectApp: dispatch, undo, snapshots and hashes
 outcomes/       the format of a command's outcome, and the stored values that it changes

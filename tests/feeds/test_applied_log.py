@@ -31,6 +31,7 @@ class Node:
         self.applied_index = self.durable_index = batches[-1].last_index
         self.newest: Snapshot | None = None
         self.recent, self.cluster_state = RecentEntries(), ClusterState()
+        self.shown_in_feed = list
         node: Any = self
         self.log = AppliedLog(node, self.storage, node, durable_index=lambda: self.durable_index)
 

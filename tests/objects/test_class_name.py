@@ -217,8 +217,8 @@ def test_name_is_found_in_calls_and_batches_only() -> None:
 def test_rule_41_node_that_has_skipped_all_calls_answers_no_query() -> None:
     app = ObjectApp(renamed())
     app.accept_old_calls()
-    app._name_guard.begin(EMPTY_STATE, lambda *_: [], is_for_database=bool, is_wrapped=False)
-    app._name_guard.watch(lambda: 0)
+    app.name_guard.begin(EMPTY_STATE, lambda *_: [], is_for_database=bool, is_wrapped=False)
+    app.name_guard.watch(lambda: 0)
     with pytest.raises(Refused):
         app.process_write(deposit_call(bank_class()), 1)
     with pytest.raises(ReadFailed, match='name="Bank"'):

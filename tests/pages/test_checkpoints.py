@@ -328,6 +328,10 @@ def shop(**initial: int) -> type[Structures]:
             super().__init__()
             vars(self).update(initial)
 
+        @geraft.command
+        def raise_price(self) -> None:
+            self.price += 1
+
         @geraft.query
         def price_now(self) -> int:
             return vars(self).get("price", 0)
@@ -335,14 +339,16 @@ def shop(**initial: int) -> type[Structures]:
     return Shop
 
 
-def test_class_of_a_user_starts_from_a_checkpoint_of_its_newest_snapshot(site: Site) -> None:
+def test_class_of_a_user_starts_from_a_checkpoint_with_the_outcomes_of_its_commands(site: Site) -> None:
     site.kind = shop(price=10)
     with site.running() as store:
-        store.dict("other")["last"] = 1  # it follows all entries that the start appends
+        store.raise_price()
+        write(store, "third")
         store.node.take_snapshot()
+        store.raise_price()
     site.kind = shop(price=20)
     with site.running() as store:
-        assert not site.has_read_snapshot and store.price_now() == 10 and names(store) == ["first", "second"]
+        assert not site.has_read_snapshot and store.price_now() == 12 and names(store) == ["first", "second", "third"]
 
 
 @pytest.mark.parametrize("writes", [False, True])
@@ -357,12 +363,6 @@ def test_rule_49_checkpoint_has_no_attribute_that_the_snapshot_lacks(site: Site,
     site.kind = shop(price=20)
     with site.running() as store:
         assert store.price_now() == 20
-
-
-def test_rule_49_new_class_applies_the_entries_after_the_snapshot(site: Site) -> None:
-    site.kind = shop()
-    with site.running() as store:
-        assert site.has_read_snapshot and names(store) == ["first", "second"]
 
 
 # A state that differs between the nodes

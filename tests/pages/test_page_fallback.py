@@ -268,24 +268,12 @@ def test_voters_that_all_lack_pages_fall_back_to_equal_states(cluster: StoppedCl
     assert [read_pages(tmp_path / id) for id in cluster.members] == [read_pages(cluster.directory / "n1")] * 3
 
 
-def falls_back_with_user_code(directory: Path) -> bool:
-    """Return whether a starting node looks for damaged snapshots to skip, if its class has commands of a user."""
-    app = Mock(spec=DatabasesApp, app=Mock(_geraft_user_class=Mock(has_user_code=True)))
-    with closing(store_of(directory)) as storage:
-        return bool(DatabasesExtension(app, app).before_restore(storage.open(), storage.read))
-
-
-@pytest.mark.parametrize("is_alone", [False, True])
-def test_node_with_commands_of_a_user_falls_back_only_as_the_sole_voter(copy: Path, is_alone: bool) -> None:
-    """Edited commands would give it another state than the other voters have."""
-    if is_alone:
-        recover(store_of(copy))
-    assert falls_back_with_user_code(copy) == is_alone
-
-
 def test_empty_voters_of_a_recovery_do_not_prevent_the_fallback(copy: Path, cluster: StoppedCluster) -> None:
     recover(store_of(copy), voters=cluster.members)
-    assert falls_back_with_user_code(copy)
+    app = Mock(spec=DatabasesApp, app=Mock())
+    with closing(store_of(copy)) as storage:
+        DatabasesExtension(app, app).before_restore(storage.open(), storage.read)
+    assert app.snapshots_to_skip.call_args.kwargs == {"reads_all": True}
 
 
 def test_node_of_geraft_sql_is_recovered_with_a_warning_without_its_snapshots(tmp_path: Path) -> None:

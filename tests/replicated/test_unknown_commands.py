@@ -57,6 +57,7 @@ def test_snapshot_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: A
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         bank.deposit("ann", 5)
+        bank.node.take_snapshot()
     with pytest.raises(StorageForeign, match="is of a Bank" if wrong in (Shop, Structures) else "of another app"):
         geraft.open(tmp_path, wrong, id="n1", members=members)
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:

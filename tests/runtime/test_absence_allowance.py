@@ -17,6 +17,7 @@ from geraft.core.compaction import cut_index
 from geraft.core.entries import INDEX_MAX
 from geraft.db.uploads import Uploads
 from geraft.files import DiskSpace
+from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.absence_allowance import ENTRY_COST_BYTES, MARKS_MAX, AbsenceAllowance
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
@@ -171,8 +172,9 @@ class Shop(Structures):
 
 
 @pytest.mark.slow
-def test_rule_20_member_with_commands_of_the_user_gets_a_snapshot(tmp_path: Path) -> None:
+def test_member_whose_app_may_be_edited_gets_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The member may return with an edited command."""
+    monkeypatch.setattr(NodeExtension, "is_editable", True)
     with closing(OpenedNodes(tmp_path, Shop, lambda _: CONFIG, timeout_seconds=60)) as nodes:
         upload(nodes, "earlier", 12)
         for store in nodes.running.values():

@@ -71,8 +71,8 @@ def command():
             arm("command")
             aside(pair.add)
     finally:
-        with open_object() as pair:  # the directory is free, and no snapshot has half of the command
-            assert tuple(pair.both()) == (2, 2)
+        with open_object() as pair:  # the directory is free, and the log has nothing of the command
+            assert tuple(pair.both()) == (1, 1)
 
 def read():
     with make_node():
@@ -176,4 +176,4 @@ def test_exit_of_a_signal_handler_ends_the_program(place: str, tmp_path: Path) -
 
 def test_exit_that_the_app_calls_does_not_end_the_program(tmp_path: Path) -> None:
     ended = run("own_exits", tmp_path)
-    assert (ended.returncode, ended.stdout) == (0, "ReadFailed\nOutcomeUnknown\nran on\natexit\n"), ended.stderr
+    assert (ended.returncode, ended.stdout) == (0, "ReadFailed\nCommandFailed\nran on\natexit\n"), ended.stderr

@@ -12,6 +12,7 @@ import pytest
 from runtime_parts import FOREVER_SECONDS, QUICK, wait_until
 
 from geraft import RaftApp, RaftNode, ReplicatedObject, SimpleRaftApp, SqliteStorage, command, to_raft_app
+from geraft.errors import ConfigError
 from geraft.kv import KeyValueApp, commands
 from geraft.names import split_address
 from geraft.objects.app import ObjectApp
@@ -24,7 +25,6 @@ from geraft.sql import DatabaseApp
 from geraft.storage import MemoryStorage
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
-from geraft.threads.log_queue import flush_logs
 from geraft.threads.native import native_ident
 
 
@@ -92,16 +92,15 @@ class Tally(ReplicatedObject):
         pass
 
 
-def test_class_is_checked_unless_a_wrapper_hides_it_behind_its_attribute_app() -> None:
+def test_wrapper_with_an_attribute_app_of_its_own_runs_commands_without_the_default_hash() -> None:
     wrapper: Any = Wrapper(to_raft_app(ObjectApp(Tally)))
-    assert extension_of(wrapper).is_editable
+    assert extension_of(wrapper).default_hash is not None
     wrapper.app = wrapper._wrapped
-    assert not extension_of(wrapper).is_editable
-    assert extension_of(wrapper).default_hash is None
+    assert (extension_of(wrapper).runs_user_code, extension_of(wrapper).default_hash) == (True, None)
 
 
 @pytest.mark.parametrize("kind", [Tally, Structures])
-def test_node_warns_once_about_each_wrapper_that_hides_a_class(kind: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_node_refuses_each_wrapper_that_hides_the_class_of_a_user(kind: Any) -> None:
     inner = to_raft_app(ObjectApp(kind))
     shadowing: Any = Wrapper(inner)
     shadowing.app = "a site"
@@ -109,11 +108,13 @@ def test_node_warns_once_about_each_wrapper_that_hides_a_class(kind: Any, caplog
     holding.app, adapter.app = inner, ObjectApp(kind)
     simple: Any = Echo()
     simple.app = ObjectApp(kind)
+    named = []
     for app in (inner, Wrapper(inner), adapter, shadowing, holding, to_raft_app(simple)):
-        RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": "127.0.0.1:7001"})
-    flush_logs(30)
-    named = [message.split()[0] for message in caplog.messages if "checks no replay" in message]
-    assert named == (["Wrapper", "OwnAdapter", "Echo"] if kind is Tally else [])
+        try:
+            RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": "127.0.0.1:7001"})
+        except ConfigError as error:
+            named.append(str(error).partition(" hides the class")[0])
+    assert named == (["OwnAdapter", "Echo"] if kind is Tally else [])
 
 
 def test_misspelt_offer_is_an_error() -> None:
@@ -159,7 +160,7 @@ def test_simple_app_of_a_user_may_keep_anything_in_its_attribute_app(held: objec
 def test_object_app_may_keep_a_lazy_proxy_in_its_attribute_app() -> None:
     app: Any = ObjectApp(Tally)
     app.app = RaisesForEverything()
-    assert extension_of(to_raft_app(app)).is_editable
+    assert extension_of(to_raft_app(app)).runs_user_code
 
 
 def test_raft_app_of_a_user_may_keep_a_namespace_in_its_attribute_app() -> None:
@@ -170,7 +171,7 @@ def test_raft_app_of_a_user_may_keep_a_namespace_in_its_attribute_app() -> None:
 
 # The order of the hooks, as geraft/runtime/startup/lifecycle.py describes it
 
-APPLIER_HOOKS = {"before_restore", "on_start", "before_batch", "after_batch", "after_replay", "before_stop", "on_stop"}
+APPLIER_HOOKS = {"before_restore", "on_start", "after_batch", "after_replay", "before_stop", "on_stop"}
 LOOP_HOOKS = {"on_writes", "before_append", "after_append", "after_turn", "on_tick", "on_leader_change"}
 
 
@@ -251,7 +252,7 @@ def test_node_calls_the_hooks_in_the_documented_order(tmp_path: Path) -> None:
     with node_of(app, tmp_path, members) as node:
         node.apply(b"second")
         wait_until(lambda: LOOP_HOOKS.issubset(app.threads))  # the first tick may come after the write
-    start = ["before_restore", "restore", "on_start", "before_batch", "process_write", "after_batch", "after_replay"]
+    start = ["before_restore", "restore", "on_start", "process_write", "after_batch", "after_replay"]
     assert app.calls[: len(start)] == start
     writing = ["on_writes", "before_append", "after_append"]
     assert app.first_calls(*writing) == writing
@@ -311,7 +312,7 @@ def test_delayed_call_waits_for_the_start_and_ends_with_the_node(tmp_path: Path)
         app.node.call_later(0.001, lambda: ran_in.append(node.running))
         app.node.call_later(FOREVER_SECONDS, lambda: None)
 
-    app.before["before_batch"] = ask
+    app.before["process_write"] = ask
     with node:
         assert wait_until(lambda: ran_in) == [True]
     assert all(greenlet.dead for greenlet in node._runtime.life.greenlets)

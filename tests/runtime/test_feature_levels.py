@@ -10,12 +10,11 @@ from runtime_parts import QUICK, Journal, TamedStorage, applier_events, wait_unt
 
 from geraft import Config, MakeSnapshot, RaftNode
 from geraft.common import versions
-from geraft.common.level_rules import RULES, Rules
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError, GeraftError, ReadTimeout, Refused
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated import cluster_state, encoding, sessions
+from geraft.replicated import cluster_state, sessions
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork
 from geraft.runtime.applying.callbacks import SnapshotMaker
@@ -185,11 +184,8 @@ def _no_write(command: bytes, index: int) -> bytes:
 
 
 @pytest.mark.slow
-def test_read_waits_for_the_entry_with_which_the_leader_raises_the_level(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_waits_for_the_entry_with_which_the_leader_raises_the_level() -> None:
     """Otherwise the first call of a new cluster could be refused for a level that none of its writes will have."""
-    for module in (versions, encoding):
-        monkeypatch.setattr(module, "FEATURE_LEVEL", 8)
-    monkeypatch.setattr(cluster_state, "RULES", (*RULES[:8], Rules(8)))
     app, storage = Levelled(), TamedStorage()
     config = dataclasses.replace(QUICK, feature_level_max=7)
     with RaftNode(app, storage, id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=config) as node:
@@ -220,7 +216,7 @@ def test_rule_18_leader_is_not_ready_and_starts_no_write_before_level_7(monkeypa
     app = Levelled()
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=QUICK) as node:
         node.apply(b"a", 30)
-        assert app.commands == [b"level 7", b"a"]
+        assert app.commands == [b"level %d" % versions.FEATURE_LEVEL, b"a"]
     app = Levelled()
     monkeypatch.setattr(CallHandler, "_propose_level", lambda *_: 0)  # as if Raft refused the entry
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=QUICK) as node:

@@ -308,7 +308,7 @@ def test_leases_expire_in_time_without_writes(tmp_path: Any) -> None:
         assert before - 1.0 < reported < time.time() + 1.0
         wait_until(lambda: seats.all()[0] == ["b"])
         freed = seats.all()[1]
-        assert freed == [f"a at {index + 1}"], "the next entry was written for it"
+        assert freed == [f"a at {index + 2}"], "one entry has brought the time, and the next one has the outcome"
         seats.hold("c", 0.3)
         seats.node.take_snapshot()
     with geraft.open(tmp_path, Seats, id="n1", members=members) as seats:

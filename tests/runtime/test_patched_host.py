@@ -328,11 +328,11 @@ class Kept(geraft.ReplicatedObject):
         self.value += 1
         if self.value == 2: strike()
         return self.value
-def struck(write, node):
+def struck(write, node, error):
     strikes.append(1)
     try:
         write()
-    except OutcomeUnknown:
+    except error:
         pass
     else:
         raise AssertionError("a command that was struck has an answer")
@@ -348,7 +348,7 @@ signal.signal(signal.SIGUSR1, functools.partial(Site().ring))
 app = Late()
 node = make(app, config=Config(apply_retry_seconds=0.01)).start()
 assert node.apply(b"x") == b"1"
-struck(lambda: node.apply(b"strike"), node)
+struck(lambda: node.apply(b"strike"), node, OutcomeUnknown)
 assert app.value == 2
 with make() as node:
     assert node.read(b"") == b"2"
@@ -357,9 +357,9 @@ signal.signal(signal.SIGUSR1, Bell())
 (address,) = free_addresses(1)
 kept = geraft.open(directory + "/kept", Kept, id="n1", members={"n1": address})
 assert kept.add() == 1
-struck(kept.add, kept.node)
+struck(kept.add, kept.node, NodeStopped)  # its run has reached no log
 with geraft.open(directory + "/kept", Kept, id="n1", members={"n1": address}) as kept:
-    assert kept.add() == 3
+    assert kept.add() == 2
 """)
 
 

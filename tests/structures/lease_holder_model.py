@@ -19,6 +19,7 @@ from geraft.frameworks import kept_values
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_call, read_answer, seal_method
 from geraft.objects.methods import command
+from geraft.objects.state_machine.runner import RunPlan
 from geraft.replicated.pending_entries import PendingEntries
 from geraft.replicated.query_time import last_entry_age
 from geraft.storage.lease_file import LeaseFileReader, LeaseRecord
@@ -37,7 +38,7 @@ class Site(Structures, name="Site"):
 
     @command
     def fail(self) -> None:
-        raise ValueError("the node undoes this")
+        raise ValueError("this changes nothing")
 
 
 def encode(name: str, *arguments: Any) -> bytes:
@@ -46,10 +47,11 @@ def encode(name: str, *arguments: Any) -> bytes:
 
 
 class Replica:
-    def __init__(self, log: list[tuple[LogTime, bytes]], kind: type[Site]) -> None:
-        self._log = log
+    def __init__(self, log: list[tuple[LogTime, bytes]], kind: type[Site], level: int) -> None:
+        self._log, self._level = log, level
         self.app = ObjectApp(kind)
-        self.app.feature_level_raised(FEATURE_LEVEL)
+        self.app.accept_old_calls()
+        self.app.feature_level_raised(self._level)
         self.index = 0
 
     def apply_up_to(self, index: int) -> None:
@@ -61,7 +63,7 @@ class Replica:
 
     def install_snapshot_of(self, other: Replica) -> None:
         self.app.restore(other.app.snapshot())
-        self.app.feature_level_raised(FEATURE_LEVEL)
+        self.app.feature_level_raised(self._level)
         self.index = other.index
 
     def answer(self, request: bytes) -> Any:
@@ -78,10 +80,10 @@ class LeaseHolder:
     while_answer_travels: a function that runs once, between the next answer and its arrival at the worker.
     """
 
-    def __init__(self, kind: type[Site] = Site) -> None:
+    def __init__(self, kind: type[Site] = Site, level: int = FEATURE_LEVEL) -> None:
         self.log: list[tuple[LogTime, bytes]] = []
-        self.leader = Replica(self.log, kind)
-        self.holder = Replica(self.log, kind)
+        self._new_replica = lambda: Replica(self.log, kind, level)
+        self.leader, self.holder = self._new_replica(), self._new_replica()
         self.run = 1
         self.kept = kept_values.KeptValues(LeaseFileReader(""))
         self.idle_seconds = 0.0
@@ -92,6 +94,10 @@ class LeaseHolder:
     def append(self, request: bytes, seconds: float = 0.01, skipped_seconds: float = 0.0) -> None:
         elapsed_seconds, wall_seconds, _ = self._time
         self._time = LogTime(elapsed_seconds + seconds, wall_seconds + seconds + skipped_seconds, 1)
+        if self.leader.app.context.outcomes and self.leader.app.is_own_call(request):  # its outcome follows from the whole log
+            runner = self._new_replica()
+            runner.apply_up_to(len(self.log))
+            (request,) = runner.app.run_calls(RunPlan(1, self._time, len(self.log) + 1), [request])
         self.log.append((self._time, request))
 
     def commit(self) -> None:

@@ -12,7 +12,6 @@ from lease_holder_model import CACHE, LeaseHolder, Site, encode
 from geraft.errors import Refused
 from geraft.frameworks import kept_values
 from geraft.objects.calls import pack_batch
-from geraft.objects.methods import command
 
 KEYS = "abcdefgh"
 UNRELATED = encode("counter_add", "visits", 1)
@@ -269,6 +268,14 @@ def test_read_passes_a_pending_write_that_fits_into_the_limit_in_bytes() -> None
     assert model.read_past(encode("cache_get", CACHE, ["a"])) is None
 
 
+def test_rule_37_no_read_passes_an_old_call_of_a_users_command() -> None:
+    model = LeaseHolder(level=7)
+    model.write("cache_set", {"a": [1]})
+    model.append(encode("change_in_place", "a"))
+    model.commit()
+    assert model.get("a") == {"a": [1, 0]}
+
+
 class SiteWithOwnTime(Site, name="Site"):
     def time_passed(self) -> None:
         super().time_passed()
@@ -276,24 +283,9 @@ class SiteWithOwnTime(Site, name="Site"):
 
 
 def test_rule_37_no_read_passes_the_time_of_a_users_class() -> None:
-    model = LeaseHolder(SiteWithOwnTime)
+    model = LeaseHolder(SiteWithOwnTime, level=7)  # from level 8 on, its changes are in the log
     model.write("cache_set", {"a": 1})
     model.append(UNRELATED)
-    model.commit()
-    assert model.get("a") == {}
-
-
-class SiteWithOwnChange(Site, name="Site"):
-    @command
-    def dicts_change(self, guards: list[Any], changes: list[Any]) -> bool:
-        self.cache(CACHE).clear()
-        return True
-
-
-def test_rule_37_no_read_passes_a_command_that_calls_an_overridden_one() -> None:
-    model = LeaseHolder(SiteWithOwnChange)
-    model.write("cache_set", {"a": 1})
-    model.append(encode("change_and_put", [], [("orders", 1, [1], 0)], []))
     model.commit()
     assert model.get("a") == {}
 

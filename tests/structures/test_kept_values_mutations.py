@@ -117,13 +117,6 @@ MUTATIONS = (
         ("test_rule_37_no_read_passes_the_time_of_a_users_class",),
     ),
     Mutation(
-        "an overridden command is passed",
-        PENDING,
-        " or _overrides_methods(cast(type, kind))",
-        "",
-        ("test_rule_37_no_read_passes_a_command_that_calls_an_overridden_one",),
-    ),
-    Mutation(
         "an own set outlives later entries",
         KEPT,
         " or lease.read_index != own.read_index",

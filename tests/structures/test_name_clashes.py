@@ -1,4 +1,4 @@
-"""A subclass of Structures gets a warning if it uses the name of an undocumented method."""
+"""A subclass of Structures may replace no command, and gets a warning for the name of another internal method."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import pytest
 import geraft
 from geraft.errors import ConfigError
 from geraft.structures import Structures
-from geraft.testing.cluster import free_addresses
 from geraft.testing.memory import MemoryCluster
 
 
@@ -26,8 +25,6 @@ def clashes(caplog: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
 @pytest.mark.parametrize(
     ("attribute", "value", "internal"),
     [
-        ("claim", geraft.command(redeem), "command 'claim'"),
-        ("redeem", geraft.command(name="claim", version=2)(redeem), "command 'claim'"),
         ("queue_sizes", geraft.query(redeem), "query 'queue_sizes'"),
         ("_find", redeem, "method '_find'"),
         ("_changed", False, "method '_changed'"),
@@ -44,20 +41,30 @@ def test_clash_is_reported_once(
     assert clashes(caplog) == [(f"Own.{attribute}", internal)]
 
 
-@pytest.mark.parametrize("body", [{"claim": redeem}, {"redeem": geraft.command(name="claim")(redeem)}])
-def test_refused_clash_is_explained(caplog: pytest.LogCaptureFixture, body: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError):
-        type("Shop", (Structures,), body)
-    assert clashes(caplog) == [(f"Shop.{attribute}", "command 'claim'") for attribute in body]
+@pytest.mark.parametrize(
+    ("body", "says"),
+    [
+        ({"claim": redeem}, "Own.claim replaces the command 'claim'"),
+        ({"delete": geraft.command(redeem)}, "Own.delete replaces the command 'delete'"),
+        ({"redeem": geraft.command(name="claim", version=2)(redeem)}, "Own.redeem replaces the command 'claim'"),
+        ({"snapshot": redeem}, r"Own can't replace snapshot\(\)"),
+    ],
+)
+def test_code_that_each_node_would_run_is_refused(body: dict[str, Any], says: str) -> None:
+    with pytest.raises(ConfigError, match=says):
+        type("Own", (Structures,), body)
+    with pytest.raises(ConfigError, match=says):
+        type("Shop", (type("Own", (), body), Structures), {})
 
 
 def test_documented_methods_and_proxies_are_silent(caplog: pytest.LogCaptureFixture) -> None:
     reference = (Path(__file__).parents[2] / "docs/reference/structures.md").read_text()
     documented = re.findall(r"#### `Structures\.(\w+)`", reference)
     assert "lock" in documented
-    hooks = ["__init__", "snapshot", "restore", "time_passed", "next_deadline"]
+    hooks = ["__init__", "restore", "time_passed", "next_deadline"]
     body: dict[str, Any] = dict.fromkeys(documented + hooks, redeem)
-    type("Shop", (Structures,), body | {"names": geraft.query(redeem), "delete": geraft.command(redeem)})
+    del body["delete"]
+    type("Shop", (Structures,), body | {"names": geraft.query(redeem)})
 
     class Shop(Structures, name="Structures"):
         state_hash_version = 2
@@ -65,16 +72,3 @@ def test_documented_methods_and_proxies_are_silent(caplog: pytest.LogCaptureFixt
     Shop.over(MemoryCluster(Shop)).dict("stock")["tea"] = 1
     assert Shop._geraft_name == "Structures"
     assert clashes(caplog) == []
-
-
-def test_rename_after_a_snapshot_keeps_the_data_and_repairs_locks(tmp_path: Path) -> None:
-    def open_shop(name: str) -> Any:
-        kind = type("Shop", (Structures,), {name: geraft.command(name=name)(redeem)})
-        return geraft.open(tmp_path, kind, id="n1", members=members)
-
-    members = {"n1": free_addresses(1)[0]}
-    with open_shop("claim") as shop:
-        shop.claim("spring")
-        shop.node.take_snapshot()
-    with open_shop("redeem") as shop, shop.lock("report"):
-        assert shop.set("coupons").copy() == {"spring"}

@@ -85,12 +85,6 @@ def without_copies_for_undo(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("geraft.objects.state_machine.copier.STEP_SECONDS", 60.0)
 
 
-@pytest.fixture(autouse=True)
-def with_large_values_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """From level 4 on, the tests cover the containers of large_values.py; below it, plain ones."""
-    monkeypatch.setattr("geraft.structures.base.large_values.LARGE_ITEMS", 1)
-
-
 READS: dict[str, Step] = {
     "dict item": lambda shop: shop.dict("d")["a"],
     "dict get_many": lambda shop: shop.dict("d").get_many(["a"])["a"],
@@ -249,7 +243,7 @@ def test_value_that_was_read_is_still_shared_after_it_has_moved(level: int, move
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_change_in_place_before_a_refusal_stays_after_an_undo(level: int) -> None:
+def test_change_in_place_before_a_refusal_stays_only_in_old_logs(level: int) -> None:
     def refuse(shop: Shop) -> None:
         shop.dict("d")["a"].append(1)
         raise Refused("too many")
@@ -259,7 +253,7 @@ def test_change_in_place_before_a_refusal_stays_after_an_undo(level: int) -> Non
         run(cluster, refuse)
     with pytest.raises(CommandFailed):
         run(cluster, lambda shop: (shop.dict("d")["a"].append(2), 1 / 0))
-    assert cluster.object().dict("d")["a"] == [0, 1]
+    assert cluster.object().dict("d")["a"] == ([0] if level >= 8 else [0, 1])
 
 
 class Stocked(Structures):
@@ -433,7 +427,7 @@ def test_one_nan_is_another_key_each_time(add: Step) -> None:
 )
 def test_command_with_an_invalid_argument_for_a_structure_fails_and_is_undone(level: int, step: Step) -> None:
     cluster = filled(level)
-    with pytest.raises(CommandFailed, match="TypeError"):
+    with pytest.raises(CommandFailed, match=r"TypeError|ArgumentRefused"):
         run(cluster, lambda shop: (shop.counter("n").add(1), step(shop)))
     assert cluster.object().counter_value("n") == 0
 

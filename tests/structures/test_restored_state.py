@@ -204,5 +204,5 @@ def test_hashes_are_not_compared_with_those_of_earlier_releases() -> None:
     plain, seeded, second, of_second, third = (
         ObjectApp(kind).state_hash_version for kind in (Structures, Seeded, Second, OfSecond, Third)
     )
-    assert second == of_second
-    assert len({1, 2, 3, plain, seeded, second, third}) == 7
+    assert (plain, second) == (seeded, of_second)
+    assert len({1, 2, 3, plain, second, third}) == 6

@@ -53,12 +53,6 @@ class Timed(Structures):
             raise ZeroDivisionError
 
 
-class Stamped(Structures):
-    def restore(self, snapshot: bytes) -> None:
-        super().restore(snapshot)
-        self.is_restored = True
-
-
 @pytest.fixture(autouse=True)
 def copies_in_one_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """A copy is complete after the command that begins it, at any speed of the machine."""
@@ -211,23 +205,6 @@ def test_rule_51_change_in_place_by_time_passed_does_not_reach_the_copy() -> Non
     store.dict("fails")["once"] = True
     cluster.pass_time(1.0)
     assert store.dict("d")[0] == [0]
-
-
-def test_undo_calls_the_restore_method_of_a_subclass() -> None:
-    cluster = MemoryCluster(Stamped)
-    cluster.object().dict("d").update(dict.fromkeys(range(600), bytes(100)))
-    renew_copy(cluster)
-    fail_in_a_built_in_command(cluster)
-    assert cluster.app._live.state.is_restored
-    assert cluster.object().names() == {"d": "dict"}
-
-
-def test_state_of_many_small_numbers_still_counts_as_small() -> None:
-    """Only a small state is compared in the replay after a crash. Its references would be larger than its encoding."""
-    cluster = MemoryCluster(Shop)
-    cluster.object().dict("d").update(dict.fromkeys(range(2000), 0))
-    renew_copy(cluster)
-    assert cluster.app._copier.is_state_small
 
 
 @pytest.mark.parametrize("value", [list(range(5000)), {"rows": [[number, "text"] for number in range(50)]}, bytes(100)])

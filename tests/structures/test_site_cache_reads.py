@@ -15,7 +15,6 @@ from opened_nodes import OpenedNodes
 
 import geraft
 from geraft.frameworks.site_cache import SiteCache
-from geraft.objects.methods import command
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
@@ -65,25 +64,6 @@ def test_worker_reads_without_messages_and_sees_each_write(nodes: OpenedNodes) -
             wait_until("the record of the sole voter is used", lambda: is_kept([4]))
         else:
             assert not any(is_kept([4]) for _ in range(3)), "linearizable reads must not rely on clocks"
-
-
-class Doubling(Structures):
-    @command
-    def cache_set(
-        self, name: str, items: dict[Any, Any], seconds: float = 0, maxsize: int = 0, cull_frequency: int = 3
-    ) -> None:
-        super().cache_set(name, {key: 2 * value for key, value in items.items()}, seconds, maxsize, cull_frequency)
-
-
-@pytest.mark.slow
-@pytest.mark.linux
-def test_value_of_an_overridden_set_is_not_kept(tmp_path: Path) -> None:
-    with closing(OpenedNodes(tmp_path, Doubling, lambda _: geraft.Config(), 1)) as nodes:
-        cache = SiteCache(nodes[nodes.leader()].with_options(consistency="lease"), "pages")
-        wait_until("values are kept", lambda: cache.get("key") or cache._reader.read_kept(["key"]))
-        for value in range(1, 4):
-            cache.set("key", value)
-            assert cache.get("key") == 2 * value
 
 
 @pytest.mark.parametrize("level", [5, 7])

@@ -21,6 +21,7 @@ from geraft.objects.replicated import attributes_of
 from geraft.objects.snapshots import own_snapshot_of
 from geraft.objects.state_machine.live_object import LiveObject
 from geraft.objects.values import pack, pack_new, unpack
+from geraft.threads.signal_handlers import raised_by_signal_handler
 
 Run = Callable[[Any], Any]
 
@@ -140,7 +141,7 @@ class AttributeCopy(WorkingCopy):
             }
             self._copy_attributes((before.keys() | after.keys()) - kept)
             self._fork()
-            raise raised or error from None
+            raise error if raised is None or raised_by_signal_handler(error) else raised from None
         if raised is not None:
             self.undo(count)
             raise raised

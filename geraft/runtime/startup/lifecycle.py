@@ -11,7 +11,7 @@ A node starts in this order (NodeRuntime._begin):
    excluded. The data of another app ends the start [on_foreign_snapshot, before_empty_state].
 3. The hub creates the core, the transport and the node loop, but starts none of them.
 4. The applier starts the extension [on_start]. If that asks for a replay, the applier applies these entries
-   [before_batch, after_batch, after_replay]. An error fails the start, and the log is then unchanged.
+   [after_batch, after_replay]. An error fails the start, and the log is then unchanged.
 5. The log writer records the name of the app. The transport starts, and the node asks the other members whether it
    may run.
 6. The node accepts calls, and its loop begins [the hooks for calls].

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import lru_cache
-from typing import Any, cast
+from typing import Any
 
 from geraft.app import LogTime
 from geraft.objects.methods import Method
@@ -152,7 +151,7 @@ def changes_of(
     kind: type[StructureState], calls: Iterable[tuple[Method[..., Any], Sequence[Any]]], times: Sequence[LogTime]
 ) -> PendingChanges | None:
     """Return what the calls may change; None if the entries may run code of a user's subclass."""
-    if not is_built_in(kind.time_passed) or _overrides_methods(cast(type, kind)):
+    if not is_built_in(kind.time_passed):
         return None
     changes = PendingChanges(times)
     for method, arguments in calls:
@@ -162,17 +161,6 @@ def changes_of(
         for structure in structures:
             changes.add(str(structure.name), method, arguments)
     return changes
-
-
-@lru_cache(maxsize=16)
-def _overrides_methods(kind: type) -> bool:
-    """Return whether a user's class replaces a built-in command or query, which other built-in ones may call."""
-    return any(
-        getattr(kind, attribute) is not method
-        for base in kind.__mro__
-        for attribute, method in vars(base).items()
-        if isinstance(method, Method) and is_built_in(method.function)
-    )
 
 
 def _keys_of(
