@@ -31,6 +31,7 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from itertools import permutations
 from typing import Any
 from unittest.mock import patch
 
@@ -265,6 +266,8 @@ class TurnsSimulation(cluster.Simulation):
             self._patches.enter_context(patch.object(module, "RULES", (*RULES[:level], Rules(level))))
         for module in (encoding, server):
             self._patches.enter_context(patch.object(module, "FEATURE_LEVEL", level))
+        for one, other in permutations(self.servers.values(), 2):  # as after the restarts of an upgrade
+            one.loop.calls.levels.connected(other.id)
         self._wait_for(self._send("look", 1))
 
         def rise(leader: ObjectServer) -> float:
@@ -328,7 +331,7 @@ class TurnsSimulation(cluster.Simulation):
         self._send("dict_increase", "stock", "nails", 1, 0)
         self.agenda.run_until(self.now + 0.2)
         write = self._send("note", 2, seconds=1.0)
-        self.agenda.run_until(self.now + 1.0)
+        self.agenda.run_until(self.now + 1.0 + self.settings.heartbeat_interval_seconds)  # simulated ticks are sparse
         require(write.is_denied, f"{write} has no answer at its deadline")
 
     # Faults, beside those of the FaultInjector
