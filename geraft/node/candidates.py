@@ -62,7 +62,8 @@ class Candidate(NamedTuple):
     owns_store: whether the user of the process owns the store.
     abilities: the commands, queries and types that the process's class supports (see objects/abilities.py). Empty if
     the app is not a replicated object.
-    is_stuck: whether the process's class could not apply the log when the process last ran the node.
+    is_stuck: whether the process's class could not apply the log when the process last ran the node, or has refused a
+    call while another process had further types.
     failure: why the process last failed to take the node over.
     is_command: whether the process is a shell or a management command, which its user may suspend or forget. It is
     false while the process runs the node and writes.
@@ -325,6 +326,11 @@ class Candidacy:
             self._given_at[fitter.token] = monotonic()
             return fitter
         return None
+
+    def lacks_types_of_another(self) -> bool:
+        """Return whether another process has the same commands and queries, and further registered types."""
+        own = self.own
+        return any(own.abilities < one.abilities and own.methods() == one.methods() for one in self.all())
 
     def _fitter_among(self, candidates: Sequence[Candidate]) -> Candidate | None:
         own = self.own

@@ -601,11 +601,12 @@ class _NodeAccess(RouteSlot):
             is_command = candidacy.is_of_command and monotonic() > busy_until
             if is_command != candidacy.own.is_command:
                 candidacy.update(is_command=is_command)
-            is_stuck = bool(candidacy.own.abilities and parts.applier.apply_error)
-            if is_stuck != candidacy.own.is_stuck:
-                candidacy.update(is_stuck=is_stuck)
             # The caller of that method may be on any machine.
             lacked_a_method = parts.extension.needs_newer_code()
+            is_stuck = bool(candidacy.own.abilities and parts.applier.apply_error)
+            is_stuck |= lacked_a_method and candidacy.lacks_types_of_another()
+            if is_stuck != candidacy.own.is_stuck:
+                candidacy.update(is_stuck=is_stuck)
             if fitter := candidacy.choose_successor(needs_newer_class=is_stuck or lacked_a_method):
                 reason = "has a newer class"
                 if fitter.owns_store != candidacy.own.owns_store:
