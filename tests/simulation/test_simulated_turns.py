@@ -194,6 +194,14 @@ MUTATIONS = {
     "leader in quarantine repeats its turn at once": Mutation(
         Turns._wants_turn, " or self._node.applier.apply_error", "", "futile turns", "quarantined_leader", 0
     ),
+    "leader stays awake after its turns": Mutation(
+        Turns._fail_late,
+        "if kept := [call for call in calls if call.deadline >= end]:",
+        "if [kept := calls]:",
+        "become idle",
+        "edited_deadline",
+        0,
+    ),
     "call of a turn that can't start gets no answer": Mutation(
         Turns._fail_late, "(WAITING, RUNNING, DELAYED)", "(WAITING, DELAYED)", "no answer", "stuck_app", 0
     ),

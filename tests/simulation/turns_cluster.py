@@ -527,7 +527,9 @@ class TurnsSimulation(cluster.Simulation):
     def _check_final_state(self) -> None:
         self.model.now = math.inf
         self.model.expire_keys()
+        self.agenda.run_until(self.now + 0.5)
         for one in self.servers.values():
+            require(not one.loop.callers.any_waiting, f"{one.id} can't become idle")
             require(one.app.contents() == self.model.contents(), f"{one.id} has a wrong state at the end")
         tickets = self._leader.app.contents()[0]
         for write in self.writes.values():
