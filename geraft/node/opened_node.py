@@ -604,7 +604,7 @@ class _NodeAccess(RouteSlot):
             # The caller of that method may be on any machine.
             lacked_a_method = parts.extension.needs_newer_code()
             is_stuck = bool(candidacy.own.abilities and parts.applier.apply_error)
-            is_stuck |= lacked_a_method and candidacy.lacks_types_of_another()
+            is_stuck |= lacked_a_method and parts.extension.has_refused_a_call() and candidacy.lacks_types_of_another()
             if is_stuck != candidacy.own.is_stuck:
                 candidacy.update(is_stuck=is_stuck)
             if fitter := candidacy.choose_successor(needs_newer_class=is_stuck or lacked_a_method):

@@ -61,7 +61,8 @@ def run_commands(
             for query in queries if number in checkpoints else ():
                 leader.read(query)
         except _Fault as fault:
-            return ObjectRun(leader.entries, (number, *fault.args), False)
+            what, description = fault.args
+            return ObjectRun(leader.entries, (number, what, description), False)
     return ObjectRun(leader.entries, None, made is not app or user_method(app.kind, "state_hash") is not None)
 
 

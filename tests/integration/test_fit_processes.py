@@ -229,7 +229,7 @@ def test_callers_get_the_cause_of_a_refused_takeover(start: Start) -> None:
     for call in ("balance()", "deposit(1)"):
         error = edited(f"bank.with_options(timeout_seconds=1).{call}")
         assert error.startswith(f"NoFitProcess: process {edited.child.pid} on ")
-        assert "ClassEdited: Bank.deposit in entry" in error and "GERAFT_ACCEPT_EDITS" in error
+        assert "ClassEdited: " in error and "renamed_cents" in error
     start("Old")
     assert edited("bank.with_options(timeout_seconds=30).balance()") == "5"
 

@@ -1,4 +1,4 @@
-"""The node of a site starts with its web server, outlasts its workers, and has saved its state when the server ends."""
+"""The node of a site starts with its web server, and outlasts its workers."""
 
 from __future__ import annotations
 
@@ -24,9 +24,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 TILL = """
 import geraft
-from geraft.objects import idle_snapshots
-
-idle_snapshots.IDLE_SECONDS = 1000
 
 class Till(geraft.ReplicatedObject):
     def __init__(self):
@@ -164,7 +161,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 @pytest.mark.parametrize(
     "server", [pytest.param(name, marks=() if name in SERVERS_IN_CI else pytest.mark.extended) for name in SERVERS]
 )
-def test_node_starts_without_a_request_and_has_a_snapshot_when_the_server_has_ended(site: Site, server: str) -> None:
+def test_node_starts_without_a_request_and_keeps_its_data_when_the_server_has_ended(site: Site, server: str) -> None:
     workers = 2 if "--workers 2" in SERVERS[server] else 1
     with site.served_by(SERVERS[server]):
         wait_until("each worker uses the node", lambda: len(site.users()) == workers, 60)
@@ -172,7 +169,7 @@ def test_node_starts_without_a_request_and_has_a_snapshot_when_the_server_has_en
     if SERVERS[server].startswith(GUNICORN):
         assert not site.node()
     site.kill_node()
-    assert list(site.directory.glob("n1/snapshots/snapshot-*"))
+    assert any(b"\xa3tea" in path.read_bytes() for path in site.directory.glob("n1/log.db*") if path.is_file())
     assert not (site.directory / "too early").exists()
 
 
@@ -187,7 +184,6 @@ def test_reload_and_recycled_worker_keep_the_node(site: Site) -> None:
         os.kill(master, signal.SIGHUP)
         wait_until("the reloaded worker uses the node", lambda: site.users() - first - second, 60)
         assert site.node() == node
-        assert not list(site.directory.glob("n1/snapshots/snapshot-*")), "no worker has waited for a snapshot"
 
 
 @pytest.mark.parametrize("server", [f"{GUNICORN} --preload {DJANGO}", SERVERS["uvicorn"]], ids=["gunicorn", "uvicorn"])

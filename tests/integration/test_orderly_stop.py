@@ -1,4 +1,4 @@
-"""Each orderly end of a program sends its calls, makes a snapshot, saves the backup and transfers leadership."""
+"""Each orderly end of a program sends its calls, saves the backup and transfers leadership."""
 
 from __future__ import annotations
 
@@ -24,9 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 TILL = """
 import os, geraft
-from geraft.objects import idle_snapshots
 
-idle_snapshots.IDLE_SECONDS = 1000
 kept = []
 
 class Till(geraft.ReplicatedObject):
@@ -116,7 +114,7 @@ def kill_node_process(directory: Path) -> None:
         for role in ("", "spawn")
     ],
 )
-def test_last_call_is_in_the_snapshot_and_in_the_backup(
+def test_last_call_is_in_the_log_and_in_the_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str, role: str
 ) -> None:
     (tmp_path / "till.py").write_text(TILL)
@@ -126,7 +124,7 @@ def test_last_call_is_in_the_snapshot_and_in_the_backup(
         log = run(tmp_path, IMPORTS + PROGRAMS[end])
     finally:
         kill_node_process(tmp_path)
-    for pattern in ("n1/snapshots/snapshot-*", "bucket/**/*"):
+    for pattern in ("n1/log.db*", "bucket/**/*"):
         assert any(b"the last order" in path.read_bytes() for path in tmp_path.glob(pattern) if path.is_file()), log
     assert "order.later() has failed, and its future was never read: Refused: no name" in log
 

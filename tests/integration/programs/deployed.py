@@ -32,6 +32,7 @@ class Old(geraft.ReplicatedObject, name="Bank"):
 
     @geraft.command
     def deposit(self, cents: int) -> int:
+        self.last_deposit = cents  # may be a Cheque, without which a process can't apply the outcome
         self.cents += cents
         return self.cents
 
@@ -58,10 +59,8 @@ class Other(Old, name="Bank"):
 
 
 class Edited(Old, name="Bank"):
-    @geraft.command
-    def deposit(self, cents: int) -> int:
-        self.cents += 2 * cents
-        return self.cents
+    def __init__(self) -> None:
+        self.renamed_cents = 0
 
 
 @dataclass
