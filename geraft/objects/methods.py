@@ -195,7 +195,7 @@ class Command(Method[P, R]):
     def __get__(self, instance: object, owner: type) -> Self | CommandCall[P, R]:
         if instance is None:
             return self
-        attributes = instance.__dict__
+        attributes = object.__getattribute__(instance, "__dict__")
         link = attributes.get(LINK)
         if link is None:
             return DirectCommand(self, instance)
@@ -218,7 +218,7 @@ class Query(Method[P, R]):
     def __get__(self, instance: object, owner: type) -> Self | QueryCall[P, R]:
         if instance is None:
             return self
-        attributes = instance.__dict__
+        attributes = object.__getattribute__(instance, "__dict__")
         link = attributes.get(LINK)
         if link is None:
             return DirectQuery(self, instance)

@@ -6,6 +6,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -29,12 +30,6 @@ NEVER_APPLIED = 10**9
 is_released = threading.Event()
 
 
-class Hanging(Structures, name="hanging"):
-    @geraft.command
-    def hang(self) -> None:
-        is_released.wait()
-
-
 class StuckNode:
     """A leader whose app applies no more entries, with sessions that were opened before."""
 
@@ -45,13 +40,17 @@ class StuckNode:
         self.objects.counter("visits").add()
         with pytest.raises(Refused):
             self.session.commit(b"", 60)
-        store.hang.commit()
+        store.delete.commit("hang")
 
 
 @pytest.fixture(scope="module")
 def stuck(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StuckNode]:
     members = {"n1": free_addresses(1)[0]}
-    with geraft.open(tmp_path_factory.mktemp("n1"), Hanging, id="n1", members=members, timeout_seconds=60) as store:
+    directory = tmp_path_factory.mktemp("n1")
+    with (
+        patch.object(Structures, "_geraft_record_deletion", lambda *_: is_released.wait()),
+        geraft.open(directory, Structures, id="n1", members=members, timeout_seconds=60) as store,
+    ):
         try:
             yield StuckNode(store)
         finally:

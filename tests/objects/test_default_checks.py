@@ -27,10 +27,23 @@ CONFIG = geraft.Config(election_timeout_seconds=0.1, heartbeat_interval_seconds=
 class Bank(geraft.ReplicatedObject):
     def __init__(self) -> None:
         self.cents: list[int] = []
+        self.heaps: list[Any] = [[[]]]
 
     @geraft.command
     def reset(self, cents: int) -> None:
         self.cents = [cents]
+
+    @geraft.command
+    def add(self, cents: int) -> None:
+        self.heaps[0][0].append(cents)
+
+    @geraft.query
+    def lose(self) -> list[Any]:
+        return heapq.heappop(self.heaps)
+
+    @geraft.query
+    def all(self) -> list[Any]:
+        return self.heaps
 
     @geraft.command
     def touch(self) -> None: ...
@@ -78,6 +91,17 @@ def test_rule_20_difference_is_reported_without_quarantine(
         banks[0].reset(1)
         wait_until("the report to end", lambda: not difference(banks))
         assert CliRunner().invoke(status, check).exit_code == 0
+
+
+@pytest.mark.slow
+def test_member_whose_state_does_not_fit_an_outcome_gets_that_of_the_leader(tmp_path: Path) -> None:
+    with cluster(tmp_path) as banks:
+        index = banks[0].add.commit(1)
+        follower = next(bank for bank in banks if bank.node.id != bank.node.wait_for_leader(30.0))
+        follower.with_options(min_index=index).lose()
+        index = banks[0].add.commit(2)
+        wait_until("the repair", lambda: follower.node.status().snapshot_index >= index)
+        assert follower.with_options(min_index=index).all() == [[[1, 2]]]
 
 
 @pytest.mark.slow

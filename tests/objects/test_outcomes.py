@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import heapq
 import json
+import operator
 import pickle
 import sys
 import uuid
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
+from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
@@ -21,6 +23,7 @@ import geraft
 from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import CommandFailed, ConfigError, PartlyApplied, ReadFailed, Refused
 from geraft.objects.app import ObjectApp
+from geraft.objects.calls import pack_call, seal_method
 from geraft.objects.outcomes.entries import call_in
 from geraft.objects.state_machine.runner import RunPlan
 from geraft.structures import Structures
@@ -191,7 +194,7 @@ def nested(depth: int, wrap: Callable[[Any], Any]) -> Any:
         (lambda self: setattr(self.order, "note", 1), "no field of the dataclass"),
         (lambda self: self.items.update(a=bytes(20_000)), "exceed message_bytes_max"),
         (lambda self: self.items.update(a=1) or bytes(20_000), "exceed message_bytes_max"),
-        (lambda self: self.RATES.update(tea=2), "no attribute of the object"),
+        (lambda self: self.RATES.update(tea=2), "is a class attribute"),
     ],
 )
 def test_change_that_no_node_could_store_fails_the_command(store: Callable[[Any], Any], reason: str) -> None:
@@ -227,6 +230,7 @@ def change_one(orders: Any) -> None:
         lambda self: change_one(self.orders.values()),
         lambda self: [order.lines.append(1) for _, order in self.orders.items() if order.cents == 7],
         lambda self: self.orders.__ior__({"new": Order()}) and None,
+        lambda self: self.recent.appendleft(1),
         lambda self: self.numbers.__isub__({5}) and None,
         lambda self: (self.recent.append(1), self.oldest_first.move_to_end(5), self.counts.update("ab")),
     ],
@@ -289,6 +293,123 @@ def test_dataclass_with_a_registry_of_subclasses_sees_no_further_class(slots: bo
     count, pair = len(registry), Pair(events=[Sold(), Sold()])
     pair.command(lambda self: [event.tags.append("a") for event in self.events])
     assert (pair.values(lambda self: self.events), len(registry)) == ([Sold(["a"])] * 2, count)
+
+
+@geraft.register_type(name="outcome user")
+@dataclass
+class User:
+    name: str
+    score: int = 0
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+
+    def reset(self) -> None:
+        super().__setattr__("score", -1)
+
+
+@pytest.mark.parametrize("container", [set, frozenset, dict.fromkeys])
+@pytest.mark.parametrize("is_initial", [False, True])
+def test_dataclass_that_serves_as_a_key_is_read_only(container: Any, is_initial: bool) -> None:
+    pair = Pair(users=container([User("ann")] * is_initial))
+    pair.command(
+        lambda self: (
+            setattr(self, "users", self.users.__or__(container([User("bob")])))
+            if container is frozenset
+            else self.users.update(container([User("bob")]))
+        )
+    )
+    for call, error in ((pair.command, CommandFailed), (pair.query, ReadFailed)):
+        for name in ("ann", "bob") if is_initial else ("bob",):
+            with pytest.raises(error, match="read-only"):
+                call(lambda self, name=name: [setattr(user, "score", 1) for user in self.users if user.name == name])
+    assert pair.values(lambda self: {user.score for user in self.users}) == {0}
+
+
+def work_off(self: Any) -> None:
+    for job in [heapq.heappop(self.jobs) for _ in range(2)]:
+        try:
+            job[1].append("done")
+        except:  # noqa: E722  (users write this)
+            job = "failed"
+        self.heaps.append(job)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda self: [heapq.heappush(heap, 0) for heap in self.more + self.heaps],
+        lambda self: [heapq.heappush(heap, 0) for heap in [[]] + self.heaps],  # noqa: RUF005  (the operator is under test)
+        lambda self: [heapq.heappush(heap, 0) for heap in self.heaps * 1],
+        lambda self: heapq.heappush(vars(self)["more"], []),
+        lambda self: [user.reset() for user in self.users],
+        lambda self: self.more.append(len(operator.iadd(joined := [], self.heaps)) + len(joined)),
+        work_off,
+    ],
+)
+def test_change_by_an_unusual_route_is_stored(change: Callable[[Any], Any]) -> None:
+    attributes = {"heaps": [[1], [2]], "more": [], "users": [User("a"), User("b")], "jobs": [(1, []), (2, [])]}
+    pair, plain = Pair(**attributes), SimpleNamespace(**copy.deepcopy(attributes))
+    pair.command(change)
+    change(plain)
+    assert pair.values(lambda self: {name: getattr(self, name) for name in attributes}) == vars(plain)
+
+
+@geraft.register_type(name="outcome price")
+@dataclass
+class Price:
+    cents: int
+
+    @property  # type: ignore[no-redef]
+    def cents(self) -> int:
+        return self._cents
+
+    @cents.setter
+    def cents(self, cents: int) -> None:
+        self._cents = cents
+
+
+def test_field_may_be_a_property() -> None:
+    pair = Pair(prices=[Price(1), Price(2)])
+    pair.command(
+        lambda self: (
+            [setattr(price, "cents", price.cents + 1) for price in self.prices] and self.prices.append(Price(9))
+        )
+    )
+    pair.follower.restore(pair.follower.snapshot())
+    assert pair.values(lambda self: [price.cents for price in self.prices]) == [2, 3, 9]
+
+
+def test_deletion_of_a_structure_is_stored() -> None:
+    pair = Pair(Structures)
+    pair.command(lambda self: self.counter("name").add())
+    with pytest.raises(ReadFailed, match="is a query"):
+        pair.query(lambda self: self.delete("name"))
+    with pytest.raises(CommandFailed, match="can't call __init__"):
+        pair.command(lambda self: self.__init__())
+    pair.command(lambda self: (self.delete("name"), self.dict("name").setdefault("key", []).append(1)))
+    assert pair.values(lambda self: self.dict("name").copy()) == {"key": [1]}
+
+
+def test_refusal_leaves_the_earlier_calls_of_its_turn_their_numbers() -> None:
+    pair = Pair(Structures)
+    pair.functions = (
+        lambda self: None,
+        lambda self: self.list("scores").extend([[2], [1]]),
+        lambda self: refuse(self.counter("visits").add()),
+        lambda self: self.list("scores").sort(key=sum),
+    )
+    method = pair.leader.kind._geraft_methods["write"]
+    calls = [pack_call(seal_method("Thing", method), method, [number]) for number in range(4)]
+    for index, entry in enumerate(
+        pair.leader.run_calls(RunPlan(1, pair.leader.context.time, 5, seconds_max=60), calls), 5
+    ):
+        with suppress(Refused):
+            pair.follower.process_write(entry, index)
+    assert pair.query(lambda self: self.list("scores").copy()) == [[1], [2]]
 
 
 def test_class_attribute_may_be_changed_if_the_class_declares_that_it_is_no_state() -> None:

@@ -230,6 +230,8 @@ class Shop(Structures):
                 *(lambda: queue.put(key, delay_seconds=2), lambda: cache.set(str(key), [key], ttl_seconds=2)),
                 *(lambda: cache.get(str(key)), self.counter("counter").add, lambda: change(rng, self.tree)),
                 lambda: counts.__setitem__("tree", self.tree),
+                lambda: self.delete(rng.choice(["items", "lists", "ranks"])),
+                lambda: items.sort(key=len),
             ],
         )
 

@@ -42,7 +42,7 @@ MUTATIONS = (
         PENDING,
         "is None:\n            return None",
         "is None:\n            continue",
-        CHANGE,
+        ("test_rule_37_no_read_passes_an_old_call_of_a_users_command",),
     ),
     Mutation("a write of another kind is passed", PENDING, "writes.kind != kind or ", "", ANY_QUERY),
     Mutation("a read of all keys passes a write", PENDING, "return writes is not None or ", "return ", ANY_QUERY),

@@ -13,7 +13,16 @@ from typing import Any
 
 from geraft.objects.outcomes.entries import CLEAR, DELETE, SET, SPLICE
 from geraft.objects.outcomes.opened import MISSING, OpenedValues, Watch, working_copy_of
-from geraft.objects.outcomes.sealed import MUTATORS, SCALARS, fields_of, is_record, put, splice
+from geraft.objects.outcomes.sealed import (
+    MUTATORS,
+    SCALARS,
+    apply_change,
+    fields_of,
+    is_record,
+    put,
+    sealed_copy,
+    splice,
+)
 from geraft.objects.values import CALL_LEVELS_MAX, Unserializable, check_new, pack, parts_of, unpack
 
 DEPTH_MAX = 128
@@ -21,7 +30,7 @@ DEPTH_MAX = 128
 LONG_LIST_ITEMS = 256
 """Length from which a list keeps the copy of its items for the next call, and is searched for a pure append."""
 QUEUE_STEP_MAX = 1000
-"""Maximum number of items that a call may drop from the front of a sequence, without the whole being logged."""
+"""Maximum number of items that a call may move through the front of a queue, without the whole being logged."""
 _SIMPLE_KEYS = frozenset({str, int, bytes, type(None)})
 
 
@@ -123,16 +132,26 @@ class Draft:
         watch.is_in_place = True
         if watch.is_rewritten:
             self._log(CLEAR, path)
-            watch.removed, watch.written = {}, dict.fromkeys(whole)
+            watch.removed, watch.written = {}, dict.fromkeys(whole, True)
         for key in watch.removed:
             self._log(DELETE, path, key)
         for key in watch.written:
             value = None if isinstance(whole, set) else whole[key]
             if (copy := self._log(SET, path, key, value)) is not value:
                 put(whole, key, copy)
+        if not SCALARS.issuperset(map(type, watch.written)):
+            self._seal_new_keys(whole, [key for key, is_new in watch.written.items() if is_new])
         for key in watch.reached:
             if key not in watch.written and key in whole:
                 self._compare(whole[key], [*path, key])
+
+    def _seal_new_keys(self, whole: Any, keys: list[Any]) -> None:
+        """Replace the keys that the call has appended by read-only copies, as a key may be a mutable dataclass."""
+        place_parts(keys, self._placed)
+        for key in keys:
+            value = None if isinstance(whole, set) else whole[key]
+            apply_change({"": whole}, [DELETE, [""], key, None])
+            put(whole, sealed_copy(key), value)
 
     def _compare_sequence(self, whole: Any, watch: Watch, path: list[Any]) -> None:
         watch.is_in_place = True
@@ -206,16 +225,23 @@ def _same_count(one: Iterable[Any], other: Iterable[Any], most: int) -> int:
     return min(next(compress(count(), map(is_not, one, other, strict=False)), most), most)
 
 
+def _shift_between(longer: Sequence[Any], rest: Sequence[Any]) -> int:
+    """Return after how many of its items `longer` goes on like `rest`; 0 if it does not."""
+    first = rest[0] if rest else MISSING
+    shifts = (at for at, item in enumerate(islice(longer, QUEUE_STEP_MAX)) if at and item is first)
+    return next((at for at in islice(shifts, 8) if all(map(is_, islice(longer, at, None), rest, strict=False))), 0)
+
+
 def _changed_ranges(before: list[Any], after: Sequence[Any]) -> list[tuple[int, int, int]]:
     """Return the steps from one list to the other. In each, after[start:end] replaces the items from start to stop."""
     old, new = len(before), len(after)
     head = _same_count(before, after, min(old, new))
     tail = _same_count(reversed(before), reversed(after), min(old, new) - head)
     if new - tail - head > 8:
-        dropped = next(compress(count(), (item is after[0] for item in islice(before, QUEUE_STEP_MAX))), 0)
-        kept = islice(before, dropped, None)
-        if dropped and old - dropped <= new and all(map(is_, kept, after, strict=False)):  # a queue
+        if (dropped := _shift_between(before, after)) and old - dropped <= new:  # a queue
             return [(0, dropped, 0), (old - dropped, old - dropped, new)]
+        if (added := _shift_between(after, before)) and new - added <= old:  # a queue in the other direction
+            return [(new - added, old, new - added), (0, 0, added)]
         moved = list(compress(count(), map(is_not, before, after, strict=False)))
         if len(moved) < (new - tail - head) // 4:  # a heap
             return [*((at, at + 1, at + 1) for at in moved), (min(old, new), old, new)]

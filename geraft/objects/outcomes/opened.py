@@ -17,18 +17,20 @@ from typing import Any
 from geraft.objects.outcomes.sealed import (
     MUTATORS,
     SCALARS,
+    ReadOnly,
     disguised_subclass,
     fields_of,
     is_record,
     put,
+    refusals,
     refuse_change,
     sealed_copy,
     sealed_kinds,
+    set_class,
 )
 from geraft.objects.registry import by_kind
 
 MISSING: Any = object()
-_set_class = vars(object)["__class__"].__set__
 
 
 class Watch:
@@ -36,7 +38,7 @@ class Watch:
 
     before: the earlier items of a sequence.
     reached: for a dict, the keys of the opened values. For a sequence, the last known position of each, by its id().
-    removed, written: the keys of a dict or set. Written keys are in the order in which the dict has appended them.
+    removed, written: the keys of a dict or set. Each written key maps to whether it is new, in the order of that.
     is_rewritten: whether a method was called whose effect these attributes do not describe.
     is_in_place: whether the Draft has found the container in its earlier place.
     """
@@ -48,7 +50,7 @@ class Watch:
         self.is_rewritten = self.is_in_place = False
         self.reached: dict[Any, Any] = {}
         self.removed: dict[Any, None] = {}
-        self.written: dict[Any, None] = {}
+        self.written: dict[Any, bool] = {}
 
     def reach(self, key: Any, value: Any) -> Any:
         """Open the item under this key or at this position, and return it."""
@@ -65,7 +67,7 @@ class Watch:
         for pair in pairs:
             value = pair[1]
             kind = type(value)
-            if kind in _watched_records:
+            if kind in _lazy_records:
                 scanned.setdefault(id(value), (self, pair))
             elif kind not in SCALARS:
                 self.reach(*pair)
@@ -89,6 +91,7 @@ class OpenedValues:
         self.attributes = attributes
         self._opens_all = opens_all
         self._is_closed = False
+        self.refused: list[ReadOnly] = []
         self.by_id: dict[int, tuple[Any, Any]] = {}
         self.scanned: dict[int, tuple[Watch, tuple[Any, Any]]] = {}
 
@@ -107,7 +110,7 @@ class OpenedValues:
         elif kind in _watched_records:
             if found := self.scanned.get(id(value)):
                 found[0].note_reached(*found[1])
-            _set_class(value, value.__class__)
+            set_class(value, value.__class__)
             parts = list(fields_of(value).values())
         elif is_record(kind) and kind.__dataclass_params__.frozen:
             parts = list(fields_of(value).values())
@@ -126,7 +129,7 @@ class OpenedValues:
             before = getattr(value, "_watch", None) or list(value)  # the Draft leaves the copy of a long list there
         value._watch = watch = Watch(self, value, before)
         self.by_id[id(value)] = value, watch
-        _set_class(value, _open_kinds[type(value)])
+        set_class(value, _open_kinds[type(value)])
         if self._opens_all and plain is not set:
             for key, part in dict.items(value) if before is None else enumerate(before):
                 watch.reach(key, part)
@@ -134,21 +137,22 @@ class OpenedValues:
             watch.reach(0, before[0])  # heapq returns the first item
 
     def __enter__(self) -> None:
-        self._token = running.set(self)
+        self._tokens = running.set(self), refusals.set(self.refused)
         for value in self.attributes.values() if self._opens_all else ():
             self.open(value)
 
     def __exit__(self, *_: object) -> None:
         """Seal all opened values."""
-        running.reset(self._token)
+        running.reset(self._tokens[0])
+        refusals.reset(self._tokens[1])
         self._is_closed = True
         for value, watch in self.by_id.values():
             kind = value.__class__
             if type(watch) is Watch:
-                _set_class(value, sealed_kinds[kind])
+                set_class(value, sealed_kinds[kind])
                 value._watch = None
             elif kind is not tuple and not kind.__dataclass_params__.frozen:
-                _set_class(
+                set_class(
                     value, _record_class(kind, [getattr(value, name, None) for name in by_kind[kind].fields or ()])
                 )
 
@@ -160,6 +164,8 @@ running: ContextVar[OpenedValues | None] = ContextVar("running", default=None)
 # Dataclasses ----------------------------------------------------------------------------------------------------------
 
 _watched_records: set[type] = set()
+_lazy_records: set[type] = set()
+"""Those of these classes that notice each change. A class with its own __setattr__ has methods that bypass it."""
 
 
 def working_copy_of(value: Any) -> Any:
@@ -208,6 +214,8 @@ def _watched_record(kind: Any, *, is_flat: bool) -> type:
     members["__dict__"] = property(get_dict)
     made = disguised_subclass(kind, members if is_flat else members | {"__getattribute__": get})
     _watched_records.add(made)
+    if kind.__setattr__ is object.__setattr__:
+        _lazy_records.add(made)
     return made
 
 
@@ -216,6 +224,9 @@ def _watched_record(kind: Any, *, is_flat: bool) -> type:
 
 class _Items(ItemsView[Any, Any]):
     _mapping: Any
+
+    def __repr__(self) -> str:
+        return repr(self._mapping.__class__.items(self._mapping))
 
     def __contains__(self, item: Any) -> bool:
         return item in dict.items(self._mapping)
@@ -229,6 +240,9 @@ class _Items(ItemsView[Any, Any]):
 
 class _Values(ValuesView[Any]):
     _mapping: Any
+
+    def __repr__(self) -> str:
+        return repr(self._mapping.__class__.values(self._mapping))
 
     def __iter__(self) -> Iterator[Any]:
         return _scan_dict(self._mapping, iter, with_keys=False)
@@ -250,9 +264,9 @@ class _OpenDict:
         return dict.__getitem__(self, key) if value is MISSING else self._watch.reach(key, value)
 
     def __setitem__(self: Any, key: Any, value: Any) -> None:
-        if dict.get(self, key, MISSING) is not value:
+        if (earlier := dict.get(self, key, MISSING)) is not value:
             put(self, key, value)
-            self._watch.written[key] = None
+            self._watch.written.setdefault(key, earlier is MISSING)
 
     def __delitem__(self: Any, key: Any) -> None:
         self.__class__.__delitem__(self, key)
@@ -317,7 +331,7 @@ class _OpenSet:
     def add(self: Any, key: Any) -> None:
         if key not in self:
             set.add(self, key)
-            self._watch.written[key] = None
+            self._watch.written[key] = True
 
     def discard(self: Any, key: Any) -> None:
         if key in self:
@@ -360,7 +374,16 @@ class _OpenSequence:
         return self._watch.scan(zip(count(len(self) - 1, -1), self.__class__.__reversed__(self), strict=False))
 
     def __add__(self: Any, other: Any) -> Any:
-        return self.copy() + other
+        return self.copy() + (other.copy() if isinstance(other, list | deque) else other)
+
+    def __mul__(self: Any, count: Any) -> Any:
+        return self.copy() * count
+
+    __rmul__ = __mul__
+
+    def __radd__(self: Any, other: Any) -> Any:
+        self.copy()  # it reaches the items
+        return NotImplemented  # so that += still changes the other list in place
 
     def copy(self: Any) -> Any:
         return list(self) if isinstance(self, list) else deque(self, self.maxlen)
@@ -387,7 +410,11 @@ def _rewriting(method: Callable[..., Any]) -> Callable[..., Any]:
 def _open_kind(kind: Any) -> type:
     own = _OpenSet if kind is set else _OpenDict if issubclass(kind, dict) else _OpenSequence
     members: dict[str, Any] = {name: _rewriting(getattr(kind, name)) for name in MUTATORS[kind]}
-    members |= {name: method for name, method in vars(own).items() if callable(method) and hasattr(kind, name)}
+    members |= {
+        name: method
+        for name, method in vars(own).items()
+        if callable(method) and hasattr(kind, name.replace("__radd", "__add"))
+    }
     return type(kind.__name__, (sealed_kinds[kind],), members | {"__slots__": ()})
 
 

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
-from functools import cache
+from contextvars import ContextVar
+from functools import cache, cached_property
 from itertools import repeat
+from types import MemberDescriptorType
 from typing import Any
 
 from geraft.objects.outcomes.entries import CLEAR, SET, SPLICE
 from geraft.objects.registry import by_kind
-from geraft.objects.values import PLAIN, ClassMismatch
+from geraft.objects.values import PLAIN, ClassMismatch, Unserializable
 
 SCALARS = frozenset(PLAIN)
 _OF_ALL = "__setitem__", "__delitem__", "clear", "pop"
@@ -41,8 +43,16 @@ class ReadOnly(BaseException):
     """A sealed value was to be changed. It is no Exception, so that the user's code does not catch it."""
 
 
+refusals: ContextVar[list[ReadOnly] | None] = ContextVar("refusals", default=None)
+"""The list in which the running call notes each ReadOnly, as a bare `except:` in the user's code may catch that."""
+set_class = vars(object)["__class__"].__set__
+
+
 def refuse_change(value: Any, *_: Any, **__: Any) -> None:
-    raise ReadOnly(f"this {value.__class__.__name__} is read-only")
+    error = ReadOnly(f"this {value.__class__.__name__} is read-only")
+    if (noted := refusals.get()) is not None:
+        noted.append(error)
+    raise error
 
 
 def _reduce(value: Any, protocol: Any) -> Any:
@@ -57,6 +67,30 @@ def _make_record(kind: type, fields: dict[str, Any]) -> Any:
     for name, value in fields.items():
         object.__setattr__(made, name, value)
     return made
+
+
+@cache
+def _has_setters(kind: type) -> bool:
+    """Return whether a field of the dataclass is a property or another descriptor of the user."""
+    found = (vars(base).get(name) for base in kind.__mro__ for name in by_kind[kind].fields or ())
+    return any(hasattr(one, "__set__") and type(one) is not MemberDescriptorType for one in found)
+
+
+def _set_fields(record: Any, fields: dict[str, Any]) -> None:
+    """Set the fields of a sealed dataclass. Raises Unserializable if a setter does not keep a mutable value."""
+    sealed_kind, kind = type(record), record.__class__
+    if not _has_setters(kind):
+        for name, value in fields.items():
+            object.__setattr__(record, name, value)
+        return
+    set_class(record, kind)
+    try:
+        for name, value in fields.items():
+            object.__setattr__(record, name, value)
+            if value.__class__ in MUTATORS and getattr(record, name) is not value:
+                raise Unserializable(f"{kind.__name__}.{name} returns another value than was assigned to it")
+    finally:
+        set_class(record, sealed_kind)
 
 
 class _Unannounced:
@@ -115,9 +149,12 @@ def sealed_copy(value: Any, record_class: RecordClass = lambda kind, _: _sealed_
     kind = value.__class__
     if kind in SCALARS:
         return value
-    if kind is set:
+    if kind is set or kind is frozenset:
+        members = _sealed_keys(value)
+        if kind is frozenset:
+            return value if members is value else frozenset(members)
         made = set.__new__(sealed_kinds[set])
-        set.update(made, value)
+        set.update(made, members)
         return made
     is_container = kind in MUTATORS or kind is tuple
     if not (is_container or is_record(kind)):
@@ -130,18 +167,25 @@ def sealed_copy(value: Any, record_class: RecordClass = lambda kind, _: _sealed_
         return tuple(parts)
     if not is_container:
         sealed_kind = kind if kind.__dataclass_params__.frozen else record_class(kind, parts)
-        return _make_record(sealed_kind, whole if is_flat else dict(zip(whole, parts, strict=True)))
+        _set_fields(record := object.__new__(sealed_kind), whole if is_flat else dict(zip(whole, parts, strict=True)))
+        return record
     made = kind.__new__(sealed_kinds[kind])
     if kind is list:
         list.extend(made, parts)
     elif kind is deque:
         deque.__init__(made, parts, value.maxlen)
     elif kind is OrderedDict:
-        for key, part in zip(value, parts, strict=True):
+        for key, part in zip(_sealed_keys(value), parts, strict=True):
             OrderedDict.__setitem__(made, key, part)
     else:
-        dict.update(made, value if is_flat else zip(value, parts, strict=True))
+        keys = _sealed_keys(value)
+        dict.update(made, value if is_flat and keys is value else zip(keys, parts, strict=True))
     return made
+
+
+def _sealed_keys(whole: Any) -> Any:
+    """Return the keys of a dict or set. A dataclass among them stays read-only for commands too."""
+    return whole if SCALARS.issuperset(map(type, whole)) else list(map(sealed_copy, whole))
 
 
 def apply_change(attributes: dict[str, Any], change: list[Any]) -> None:
@@ -151,7 +195,11 @@ def apply_change(attributes: dict[str, Any], change: list[Any]) -> None:
     for step in path:
         whole = whole[step] if isinstance(whole, dict | list | deque | tuple) else _changing_field(whole, step)
     if operation == SET:
-        put(whole, key, value if type(value) in SCALARS else sealed_copy(value))
+        put(
+            whole,
+            key if type(key) in SCALARS else sealed_copy(key),
+            value if type(value) in SCALARS else sealed_copy(value),
+        )
     elif operation == SPLICE:
         splice(whole, key[0], key[1], sealed_copy(value))
     elif operation == CLEAR:
@@ -174,7 +222,8 @@ def _changing_field(record: Any, name: str) -> Any:
         raise ClassMismatch(f"{record.__class__.__name__}.{name} is not known here: restart with the newer class")
     attributes = getattr(record, "__dict__", {})
     for cached in attributes.keys() - fields:
-        del attributes[cached]
+        if isinstance(getattr(record.__class__, cached, None), cached_property):
+            del attributes[cached]
     return getattr(record, name)
 
 
@@ -189,7 +238,7 @@ def put(whole: Any, key: Any, value: Any) -> None:
         set.add(whole, key)
     else:
         _changing_field(whole, key)
-        object.__setattr__(whole, key, value)
+        _set_fields(whole, {key: value})
 
 
 def splice(whole: Any, start: int, stop: int, items: list[Any]) -> None:

@@ -273,7 +273,7 @@ class Runner:
             return _Failure(pack_failure(REFUSED, shorten(str(error))))
         log.warning("%s.%s has failed, and has changed nothing", self._live.name, name, exc_info=error)
         if isinstance(error, ReadOnly):
-            message = f"{name} has changed nothing: {error}, as it is no attribute of the object. Set it in __init__"
+            message = f"{name} has changed nothing: {error}, as it is a class attribute, or a key of a dict or set"
         elif isinstance(error, Unserializable):
             message = shorten(f"{name} has changed nothing, as its outcome can't be stored: {error}")
         else:

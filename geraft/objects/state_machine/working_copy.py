@@ -92,6 +92,8 @@ class AttributeCopy(WorkingCopy):
         elif not live.initial_names <= stored:
             self.changes += [pack([SET, [], name, vars(live.state)[name]]) for name in live.initial_names - stored]
         self.changes += live.state._geraft_unlogged_changes()
+        self._indexes: dict[int, int] = {}
+        """The context.index of the calls, by the positions of their changes to structures."""
         self._fork()
 
     def _fork(self) -> None:
@@ -103,8 +105,9 @@ class AttributeCopy(WorkingCopy):
         index, context.index = context.index, self._first_index
         if context.time != live.context.time:
             live.built_in_time_passed(self.view)
-        for change in map(unpack, self.changes):
+        for position, change in enumerate(map(unpack, self.changes)):
             if change[0] >= CALL:
+                context.index = self._indexes.get(position, self._first_index)
                 self.view._geraft_apply(change)
         context.index = index
 
@@ -130,8 +133,11 @@ class AttributeCopy(WorkingCopy):
                 result = run(view)
         except BaseException as error:
             raised = error
+        if opened.refused and not raised_by_signal_handler(raised):
+            raised = opened.refused[0]
         try:
             self.changes += end_recording()
+            self._indexes.update(dict.fromkeys(range(count, len(self.changes)), self.context.index))
             self.changes += Draft(self._attributes, opened).finish(attributes_of(view))
         except BaseException as error:  # so the changes are unknown
             del self.changes[count:]
@@ -179,6 +185,9 @@ def _view_class(kind: Any) -> type:
         if opened.attributes.get(name) is value:
             opened.open(value)
             return value
+        if name == "__dict__":
+            for attribute in opened.attributes.values():
+                opened.open(attribute)
         if type(value) not in MUTATORS or getattr(kind, name, None) is not value or kind._geraft_has_no_variables:
             return value
         if constants.get(name) != value:  # a class attribute, whose changes no node would store

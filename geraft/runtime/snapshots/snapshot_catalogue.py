@@ -14,7 +14,15 @@ from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
-from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageFailed, StorageForeign
+from geraft.errors import (
+    ConfigError,
+    NodeStopped,
+    StartRefused,
+    StorageCorrupt,
+    StorageError,
+    StorageFailed,
+    StorageForeign,
+)
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
 from geraft.storage.base import StoredState
@@ -362,7 +370,8 @@ class SnapshotCatalogue:
                 if isinstance(error, DecodeError) or getattr(error, "sqlite_errorname", "") == "SQLITE_NOTADB":
                     # The checksum is right, so the bytes have another format.
                     raise StorageForeign(f"the app can't load {advice} ({error})") from error
-                error.add_note(f"The app can't load {advice}.")
+                if not isinstance(error, ConfigError | StartRefused):  # these name their own remedy
+                    error.add_note(f"The app can't load {advice}.")
                 raise
             chosen = snapshot
             self.wrapped.note_start(snapshot.index)
