@@ -20,6 +20,7 @@ from geraft import kv
 from geraft.sql import Database
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.testing.idle import wait_until_idle
 
 pytestmark = pytest.mark.extended
 
@@ -112,6 +113,7 @@ class Site:
 
     def return_without_room(self) -> None:
         """Let n3 return to a disk that is too small. A stop may leave a third snapshot, which would make room."""
+        wait_until_idle(self.node("n3").raft_node)  # a stop during a snapshot would leave its file unrecorded
         self.miss_writes()
         for surplus in sorted(self.disk.glob("data/snapshots/snapshot-" + "[0-9]" * 20))[:-2]:
             surplus.unlink()
