@@ -259,7 +259,7 @@ def test_each_fault_fails_the_check_and_has_an_alert(machines: Machines) -> None
 def test_check_doctor_and_page_find_that_a_single_node_applies_no_writes(machines: Machines) -> None:
     wait_until("all is well", lambda: (machines.failure_of_check(), machines.state_on_page()) == ("", "well"), 90)
     with blocked_app("the app hangs", machines):
-        assert "not ready for writes: not ready: n1" in machines.failure_of_check()
+        machines.wait_until_check_reports("not ready for writes: not ready: n1")
         assert "not ready for writes: not ready: n1" in machines.run("doctor")
         assert machines.state_on_page() == "faulty"
 

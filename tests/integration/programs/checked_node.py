@@ -11,8 +11,11 @@ import logging
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import geraft
+from geraft.objects import method_calls
+from geraft.objects.app import ObjectApp
 
 
 class Shop(geraft.ReplicatedObject):
@@ -24,16 +27,23 @@ class Shop(geraft.ReplicatedObject):
         while Path(obstacles, "the app hangs").exists():
             Path(obstacles, "blocked").touch()
             time.sleep(0.05)  # The app hangs until the test removes the file.
-        if Path(obstacles, "a package is missing").exists():
-            Path(obstacles, "blocked").touch()
-            raise ModuleNotFoundError("No module named 'invoices'")
         self.orders += 1
+
+
+def apply_unless_blocked(app: ObjectApp, request: bytes, index: int, apply: Any = ObjectApp.process_write) -> Any:
+    """Fail like a node that can't import the type of a value in an outcome."""
+    for call in method_calls(request):
+        if Path(call.arguments[0], "a package is missing").exists():
+            Path(call.arguments[0], "blocked").touch()
+            raise ModuleNotFoundError("No module named 'invoices'")
+    return apply(app, request, index)
 
 
 def main(directory: str, id: str, members: str, url: str, key_file: str) -> None:
     from geraft_prometheus import Exporter
     from prometheus_client import CollectorRegistry, write_to_textfile
 
+    ObjectApp.process_write = apply_unless_blocked  # type: ignore[method-assign, assignment]
     logging.basicConfig(filename=f"{directory}.log")
     if Path(f"{directory} has no interpreter").exists():
         sys.executable = f"{directory}/python"
