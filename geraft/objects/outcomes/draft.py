@@ -42,7 +42,7 @@ class Draft:
 
     def __init__(self, attributes: dict[str, Any], opened: OpenedValues) -> None:
         self._attributes, self._before = attributes, opened.attributes
-        self._opened, self._scanned = opened.by_id, opened.scanned
+        self._opened, self._scanned, self._places = opened.by_id, opened.scanned, opened.places
         self._placed: dict[int, Any] = {}
         """The mutable values that have a place in the object after the call, by their ids."""
         self._deep_names: set[str] = set()
@@ -87,7 +87,7 @@ class Draft:
         """Raise Unserializable if an unopened dataclass has got a new place, and is still in its old one."""
         items_of: dict[int, set[int]] = {}
         for placed in (self._placed.keys() & self._scanned.keys()) - self._opened.keys():
-            watch, (key, record) = self._scanned[placed]
+            watch, key, record = self._places[(at := self._scanned[placed]) : at + 3]
             whole = watch.whole
             if not watch.is_in_place:
                 continue

@@ -63,15 +63,14 @@ class Watch:
 
     def scan(self, pairs: Iterable[tuple[Any, Any]], *, with_keys: bool = False) -> Iterator[Any]:
         """Yield the items of an iteration. Most of its dataclasses are only read, so they open when they need to."""
-        scanned = self.opened.scanned
-        for pair in pairs:
-            value = pair[1]
-            kind = type(value)
-            if kind in _lazy_records:
-                scanned.setdefault(id(value), (self, pair))
+        scanned, places = self.opened.scanned, self.opened.places
+        for key, value in pairs:
+            if (kind := type(value)) in _lazy_records:
+                scanned.setdefault(id(value), len(places))
+                places += self, key, value
             elif kind not in SCALARS:
-                self.reach(*pair)
-            yield pair if with_keys else value
+                self.reach(key, value)
+            yield (key, value) if with_keys else value
 
     def remove(self, key: Any) -> None:
         self.removed[key] = None
@@ -84,7 +83,9 @@ class OpenedValues:
     attributes: the user's attributes before the call.
     opens_all: whether a value is opened with all its parts, as for the second attempt after a ReadOnly.
     by_id: each opened value, with its Watch, or with the earlier parts of a tuple or dataclass.
-    scanned: for each dataclass that an iteration has yielded, by its id, its container's Watch, and its key and itself.
+    places: for each dataclass that an iteration has yielded, its container's Watch, its key and itself. The list is
+    flat, as a tuple for each would start the garbage collector, which takes most of the time in a large state.
+    scanned: the first position in `places` of each of these dataclasses, by its id.
     """
 
     def __init__(self, attributes: dict[str, Any], *, opens_all: bool) -> None:
@@ -93,7 +94,8 @@ class OpenedValues:
         self._is_closed = False
         self.refused: list[ReadOnly] = []
         self.by_id: dict[int, tuple[Any, Any]] = {}
-        self.scanned: dict[int, tuple[Watch, tuple[Any, Any]]] = {}
+        self.places: list[Any] = []
+        self.scanned: dict[int, int] = {}
 
     def open(self, value: Any) -> bool:
         """Let the call change this value. Return whether it is a value of the working copy that has parts."""
@@ -108,8 +110,8 @@ class OpenedValues:
         if kind is tuple:
             parts = value
         elif kind in _watched_records:
-            if found := self.scanned.get(id(value)):
-                found[0].note_reached(*found[1])
+            if (at := self.scanned.get(id(value))) is not None:
+                self.places[at].note_reached(self.places[at + 1], value)
             set_class(value, value.__class__)
             parts = list(fields_of(value).values())
         elif is_record(kind) and kind.__dataclass_params__.frozen:
