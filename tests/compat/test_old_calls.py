@@ -218,6 +218,47 @@ def test_snapshot_in_an_own_format_opens_and_the_class_can_leave_that_format(
     assert site.run("oil", "snapshot") == "tea rice salt oil"
 
 
+@pytest.mark.parametrize("base", ["geraft.ReplicatedObject", pytest.param("Structures", marks=pytest.mark.extended)])
+def test_attribute_that_an_old_snapshot_lacks_is_added_only_after_the_upgrade(
+    site: Site, release_080: Path, base: str
+) -> None:
+    site.edit(base=base)
+    site.run_release(release_080, "tea", "snapshot")
+    site.edit(base=base, attributes="self.renamed = []", items="self.renamed")
+    assert "lacks self.renamed" in site.refusal()
+    site.edit(base=base)
+    assert site.run("rice", "snapshot") == "tea rice"
+    site.edit(base=base, attributes="self.ITEMS, self.added = [], []")
+    assert site.run("salt") == "tea rice salt"
+
+
+STOCK = """
+import sys, geraft
+from geraft.structures import Structures
+from geraft.testing.cluster import wait_until
+directory, address, step = sys.argv[1:]
+
+class Shop(Structures, name="Structures"):
+    def __init__(self):
+        super().__init__()
+        self.dict("stock")["tea"] = 100
+
+kind = Shop if step == "subclass" else Structures
+with geraft.open(directory + "/n1", kind, id="n1", members=dict(n1=address), timeout_seconds=60) as opened:
+    print(opened.with_options(timeout_seconds=60).dict("stock").incr("tea"))
+    if step == "upgrade":
+        wait_until("a snapshot", lambda: opened.node.status().snapshot_index)
+"""
+
+
+def test_class_that_is_added_after_the_upgrade_leaves_the_old_data_unchanged(site: Site, release_080: Path) -> None:
+    arguments = [str(site.directory), site.address]
+    assert run(release_080, "-c", STOCK, *arguments, "old").strip() == b"1"
+    for step, count in (("upgrade", "2"), ("subclass", "3")):
+        done = run_script(STOCK, [*arguments, step], python_path=[], timeout_seconds=240)
+        assert done.stdout.strip() == count, done.stderr
+
+
 # Restores and replays
 
 

@@ -11,6 +11,7 @@ import sys
 import uuid
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
@@ -338,9 +339,15 @@ def work_off(self: Any) -> None:
         self.heaps.append(job)
 
 
+def append_in_a_thread(self: Any) -> None:
+    with ThreadPoolExecutor() as pool:  # it keeps the error of its function to itself
+        pool.submit(lambda: self.heaps[-1].append(7))
+
+
 @pytest.mark.parametrize(
     "change",
     [
+        append_in_a_thread,
         lambda self: [heapq.heappush(heap, 0) for heap in self.more + self.heaps],
         lambda self: [heapq.heappush(heap, 0) for heap in [[]] + self.heaps],  # noqa: RUF005  (the operator is under test)
         lambda self: [heapq.heappush(heap, 0) for heap in self.heaps * 1],

@@ -94,7 +94,8 @@ class LeaseHolder:
     def append(self, request: bytes, seconds: float = 0.01, skipped_seconds: float = 0.0) -> None:
         elapsed_seconds, wall_seconds, _ = self._time
         self._time = LogTime(elapsed_seconds + seconds, wall_seconds + seconds + skipped_seconds, 1)
-        if self.leader.app.context.outcomes and self.leader.app.is_own_call(request):  # its outcome follows from the whole log
+        # An outcome follows from the whole log.
+        if self.leader.app.context.outcomes and self.leader.app.is_own_call(request):
             runner = self._new_replica()
             runner.apply_up_to(len(self.log))
             (request,) = runner.app.run_calls(RunPlan(1, self._time, len(self.log) + 1), [request])

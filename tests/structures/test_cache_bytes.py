@@ -10,7 +10,6 @@ import pytest
 
 import geraft
 from geraft.calls.waiting_writes import end_waiting
-from geraft.errors import CommandFailed
 from geraft.frameworks.fills import FillingCache, begin_fills
 from geraft.objects.methods import command
 from geraft.structures import Cache, Structures
@@ -146,10 +145,6 @@ class Growing(Structures):
     def cache_value(self, value: Any, bytes_max: int) -> None:
         self.cache("pages", bytes_max=bytes_max).set("a", value)
 
-    @command
-    def cache_stored(self, key: str) -> None:
-        self.cache("pages", bytes_max=20_000).set(key, self.dict("d")[key])
-
 
 def test_items_that_were_written_without_a_limit_are_not_counted() -> None:
     store = MemoryCluster(Structures).object()
@@ -206,17 +201,11 @@ def test_node_with_a_changed_dataclass_drops_the_same_items(change: str, monkeyp
     assert keys_of(newer.object().cache("pages")) == keys_of(pages) == "bcd"
 
 
-def test_command_gets_a_refusal_for_a_dataclass_whose_size_each_node_would_measure() -> None:
+def test_command_stores_a_dataclass_as_the_leader_measures_it() -> None:
     store = MemoryCluster(Growing).object()
     value = [(1, register_page()("text"))]
-    with pytest.raises(CommandFailed, match="can't store a dataclass or an enum in a cache with bytes_max"):
-        store.cache_value(value, 20_000)
-    assert len(store.cache("pages")) == 0
-    store.cache_value(value, 0)
+    store.cache_value(value, 20_000)
     assert store.cache("pages").get("a") == value
-    store.dict("d")["large"] = [[number] for number in range(5000)] + value
-    with pytest.raises(CommandFailed, match="can't store a dataclass"):
-        store.cache_stored("large")
 
 
 @pytest.mark.parametrize("wrong", [-1, "1000", 1e6, None, True, 2**63])

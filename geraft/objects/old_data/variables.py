@@ -1,4 +1,4 @@
-"""Reads the global variables and class attributes in a snapshot of release 0.6.0 to 0.8.0, as attributes.
+"""Loads a snapshot that may be from a release up to 0.8.0, and its global variables and class attributes as attributes.
 
 The variables are one record, directly after the snapshot's header: [DELETE, VARIABLES, rows]. Each row is an owner, a
 name, and the value as pieces_of() encodes it. A variable that commands have deleted has no pieces. For a dict, the
@@ -14,7 +14,9 @@ from typing import Any
 
 import msgpack
 
-from geraft.errors import ConfigError, StorageCorrupt
+from geraft.errors import ClassEdited, ConfigError, StorageCorrupt
+from geraft.objects.methods import user_method
+from geraft.objects.replicated import attributes_of
 from geraft.objects.snapshots import DELETE, apply_piece, has_own_snapshot, load
 from geraft.objects.values import Malformed, pack, unpack_stream
 
@@ -52,19 +54,24 @@ def _decode(encoded: bytes) -> dict[str, Any]:
     return pieces
 
 
-def load_with_variables(make: Callable[[], Any], class_name: str, snapshot: bytes, variables: list[Variable]) -> Any:
+def load_with_variables(
+    make: Callable[[], Any], class_name: str, snapshot: bytes, variables: list[Variable], *, is_unedited: bool
+) -> Any:
     """Like load(), and give each variable to the attribute of its name. Raises ConfigError if that would lose one.
 
     If the name is taken, by a stored attribute or by an earlier variable, an underscore is appended to it.
+
+    Raises ClassEdited if an old snapshot lacks an attribute that __init__ sets, unless is_unedited. Feature level 8
+    takes all attributes as stored, so each node would keep its own initial value, and a rename would go unnoticed.
     """
-    state = make()
-    attributes = vars(state)
-    initial = dict(attributes)
-    for name, _ in variables:
-        attributes.pop(name, None)
+    state, unset = make(), object()
+    attributes, initial, names = vars(state), attributes_of(state), {name for name, _ in variables}
+    watched = initial.keys() & names if user_method(type(state), "restore") else initial.keys()
+    attributes.update(dict.fromkeys(watched, unset))
     load(lambda: state, class_name, snapshot)
-    taken = {name for name, _ in variables if name in attributes}
-    attributes.update({name: initial[name] for name, _ in variables if name in initial and name not in taken})
+    lacking = {name for name in watched if attributes.get(name) is unset}
+    taken = (names & attributes.keys()) - lacking
+    attributes.update({name: initial[name] for name in lacking})
     for name, pieces in variables:
         attribute = name
         while attribute in taken:
@@ -82,6 +89,12 @@ def load_with_variables(make: Callable[[], Any], class_name: str, snapshot: byte
                 f" attributes. Nothing is lost: set self.{attribute} in __init__{own}, and use that attribute. To drop"
                 " the stored value instead, add the keyword replicated_variables=[] to the class"
             )
+    if (added := sorted(lacking - taken)) and state.context.outcomes is None and not is_unedited:
+        raise ClassEdited(
+            f"the snapshot is from geraft 0.8.0 or earlier, and lacks self.{added[0]}, which __init__ sets. Nothing is"
+            " lost: start all nodes once with the attributes of that time, and add the others afterwards. See"
+            " docs/operations/upgrades.md"
+        )
     return state
 
 

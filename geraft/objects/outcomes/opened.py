@@ -139,14 +139,14 @@ class OpenedValues:
             watch.reach(0, before[0])  # heapq returns the first item
 
     def __enter__(self) -> None:
-        self._tokens = running.set(self), refusals.set(self.refused)
+        self._token, refusals[self] = running.set(self), self.refused
         for value in self.attributes.values() if self._opens_all else ():
             self.open(value)
 
     def __exit__(self, *_: object) -> None:
         """Seal all opened values."""
-        running.reset(self._tokens[0])
-        refusals.reset(self._tokens[1])
+        running.reset(self._token)
+        del refusals[self]
         self._is_closed = True
         for value, watch in self.by_id.values():
             kind = value.__class__

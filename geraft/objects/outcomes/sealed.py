@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
-from contextvars import ContextVar
 from functools import cache, cached_property
 from itertools import repeat
 from types import MemberDescriptorType
@@ -43,14 +42,15 @@ class ReadOnly(BaseException):
     """A sealed value was to be changed. It is no Exception, so that the user's code does not catch it."""
 
 
-refusals: ContextVar[list[ReadOnly] | None] = ContextVar("refusals", default=None)
-"""The list in which the running call notes each ReadOnly, as a bare `except:` in the user's code may catch that."""
+refusals: dict[object, list[ReadOnly]] = {}
+"""For each running call, the list of each ReadOnly in this process. The user's code may catch one with a bare
+`except:`, or cause it in a thread that drops its errors."""
 set_class = vars(object)["__class__"].__set__
 
 
 def refuse_change(value: Any, *_: Any, **__: Any) -> None:
     error = ReadOnly(f"this {value.__class__.__name__} is read-only")
-    if (noted := refusals.get()) is not None:
+    for noted in list(refusals.values()):
         noted.append(error)
     raise error
 

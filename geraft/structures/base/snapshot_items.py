@@ -1,8 +1,6 @@
 """SnapshotItems: reads a large dict or list once, for a snapshot and for the copy of the undo log.
 
-The built-in commands never change a stored value in place, so the copy keeps references to the values instead of their
-encoding. The commands of a subclass may change lists and other mutable values in place. If a class has such commands,
-the copy therefore keeps the encoding of each record that holds a mutable value.
+No entry changes a stored value in place, so the copy keeps references to the values instead of their encoding.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from msgpack import Packer
 
 from geraft.objects.snapshots import ADD, SET, EncodedPiece, SharedRecord, SnapshotPart
 from geraft.objects.values import pack
-from geraft.structures.base.value_sizes import are_immutable, estimate_bytes, has_parts, text_bytes
+from geraft.structures.base.value_sizes import estimate_bytes, has_parts, text_bytes
 
 PIECE_BYTES = 64 * 1024
 """Approximate size in bytes of one encoded piece of a snapshot, if the piece holds many items."""
@@ -51,25 +49,16 @@ class SnapshotItems:
     """The first `count` items of a dict or list. In the records of a dict, keys and values alternate.
 
     encodes: whether the pieces of a snapshot are needed, and not only the copy.
-    may_change: whether commands may change stored values in place.
     hash_of: a function that returns the hash of the items of one record. The attribute `hash` gets the sum of these.
     """
 
     def __init__(
-        self,
-        attribute: str,
-        content: Any,
-        count: int,
-        hash_of: Callable[[list[Any]], int] | None,
-        *,
-        encodes: bool,
-        may_change: bool,
+        self, attribute: str, content: Any, count: int, hash_of: Callable[[list[Any]], int] | None, *, encodes: bool
     ) -> None:
         self._attribute = attribute
         self._count = count
         self._hash_of = hash_of
         self._encodes = encodes
-        self._may_change = may_change
         self._kind: type[Any] = list if type(content) is list else dict
         self._remaining = islice(content, count) if self._kind is list else chain.from_iterable(content.items())
         self.hash = 0
@@ -87,10 +76,10 @@ class SnapshotItems:
     def _parts_of_record(self, action: str, items: list[Any]) -> Generator[SnapshotPart, None, int]:
         """Yield the parts of one record, and return the size of its encoding; 0 if it was not encoded."""
         size_bytes = estimate_bytes(items)
-        is_shared = not self._may_change or are_immutable(items)
+        is_shared = True
         is_one_piece = action == ADD and size_bytes <= PIECE_BYTES_MAX
         encoded_bytes = 0
-        if self._encodes or not is_shared:
+        if self._encodes:
             for piece in self._encode(action, items, is_one_piece):
                 encoded_bytes += len(piece.encoded)
                 if is_one_piece and encoded_bytes <= TINY_VALUE_BYTES * len(items):

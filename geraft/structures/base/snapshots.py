@@ -4,8 +4,7 @@ The snapshot copies no large container. Before a command first uses a structure,
 it copies the small ones, and freezes a large dict or list. Commands then write to a layer above the frozen dict
 (geraft.replicated.layered_dict). The encoding thread captures the remaining structures, a few at a time.
 
-Until the snapshot ends, the values in a dict or list must not be changed in place, only replaced. User code gets copies
-of the values in that time.
+The values in a dict or list must not be changed in place, only replaced.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, ClassVar, NamedTuple, Protocol
 
-from geraft.objects.snapshots import ITEMS, EncodedPiece, SnapshotPart, pieces_of
+from geraft.objects.snapshots import ITEMS, SnapshotPart, pieces_of
 from geraft.objects.values import new_packer, pack
 from geraft.replicated.background_work import STEP_SECONDS
 from geraft.replicated.layered_dict import LayeredDict
@@ -45,7 +44,6 @@ class StructureProtocol(Protocol):
 class StateProtocol(Protocol):
     """The interface of geraft.structures.base.state.StructureState that a snapshot uses."""
 
-    _geraft_has_own_commands: ClassVar[bool]
     _last_number: int
     _pack: Callable[[Any], bytes]
 
@@ -147,7 +145,6 @@ class StructuresSnapshot:
     def __init__(self, state: StateProtocol, attributes: Mapping[str, Any], *, check_hashes: bool) -> None:
         self._state = state
         self._check_hashes = check_hashes
-        self._has_own_commands = state._geraft_has_own_commands
         self._head = b"".join([pack([FORMAT, state._last_number]), *pieces_of(attributes)])
         self.frozen = FrozenAttributes(state._pack)
         self._structures: Mapping[str, StructureProtocol] = self.frozen.freeze(state, "_held")
@@ -175,18 +172,6 @@ class StructuresSnapshot:
         for name in self._structures:
             self.keep(name)
         self.frozen.detach()
-
-    def pieces(self, guard: AbstractContextManager[Any]) -> Iterator[bytes]:
-        """Encode the snapshot in pieces that take about a millisecond each.
-
-        guard: the lock that commands run under. This method holds the lock while it captures structures, but not while
-        it encodes them.
-        """
-        for part in self.parts(guard, encodes=True):
-            if isinstance(part, bytes):
-                yield part
-            elif isinstance(part, EncodedPiece):
-                yield part.encoded
 
     def parts(self, guard: AbstractContextManager[Any], *, encodes: bool) -> Iterator[SnapshotPart]:
         """See GradualSnapshot.parts."""
@@ -239,7 +224,7 @@ class StructuresSnapshot:
         is_hashed = attribute == kept.kind.items_attribute and type(content) is not list
         updated_hash, part = kept.hash_of_items if is_hashed else None, kept.kind.hashed_part
         hash_of = None if updated_hash is None else partial(hash_items, pack=new_packer(), part=part)
-        items = SnapshotItems(attribute, content, count, hash_of, encodes=encodes, may_change=self._has_own_commands)
+        items = SnapshotItems(attribute, content, count, hash_of, encodes=encodes)
         yield from items.parts()
         if updated_hash is not None and items.hash != updated_hash(make_item_hash(content, new_packer(), part)):
             with guard:

@@ -1,7 +1,7 @@
-"""Quick looks at many stored values, without encoding them: their size, and whether they can be changed in place.
+"""Estimates of the size of many stored values, without encoding them.
 
-text_bytes and are_immutable look into short tuples, in which Flask's caches store their values. They look no deeper, so
-that their time depends only on the number of values.
+text_bytes looks into short tuples, in which Flask's caches store their values. It looks no deeper, so that its time
+depends only on the number of values.
 """
 
 from __future__ import annotations
@@ -58,12 +58,3 @@ def has_parts(values: list[Any], count: int) -> bool:
         containers = [value for value in values if type(value) not in SCALARS]
         values = list(islice(chain.from_iterable(map(parts_of, containers)), count))
     return len(values) >= count
-
-
-def are_immutable(values: Collection[Any]) -> bool:
-    """Return whether each value is None, a number, text, bytes, or a short tuple of these."""
-    return SCALARS.issuperset(map(type, values)) or all(
-        type(value) is tuple and len(value) <= PARTS_MAX and SCALARS.issuperset(map(type, value))
-        for value in values
-        if type(value) not in SCALARS
-    )

@@ -15,9 +15,9 @@ from typing import Any
 
 from geraft.errors import ArgumentRefused
 from geraft.objects.registry import by_kind
-from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.values import Unserializable, has_part, pack
 from geraft.replicated.layered_dict import seeded
+from geraft.structures.base.copies import is_old_call
 
 SMALL_ITEM_BYTES = 4096
 """Maximum size of an item that the limit in bytes never drops, because it may be a session or a counter."""
@@ -28,7 +28,7 @@ LARGE_SHARE_DIVISOR = 4
 def item_bytes(key: Any, value: Any) -> int:
     """Return the size of an item: the length of a text or bytes key, plus the size of the serialised value.
 
-    A command of a subclass calls this on each node, so a change of the result needs a new feature level.
+    Old calls of a subclass run this on each node, so the result must not change.
     """
     key_bytes = len(key) if isinstance(key, (str, bytes)) else 0
     if type(value) is bytes:
@@ -39,10 +39,9 @@ def item_bytes(key: Any, value: Any) -> int:
         return key_bytes
 
 
-def measure_items(store: ReplicatedObject, items: Mapping[Any, Any]) -> list[int]:
-    """Return the sizes for a write of these items. Within a command, a registered type raises ArgumentRefused."""
-    is_in_command = store._geraft_link_or_none() is None and store.context._on_node
-    if is_in_command and has_part(list(items.values()), lambda part: part.__class__ in by_kind):
+def measure_items(items: Mapping[Any, Any]) -> list[int]:
+    """Return the sizes for a write of these items. In an old call, a registered type raises ArgumentRefused."""
+    if is_old_call.get() and has_part(list(items.values()), lambda part: part.__class__ in by_kind):
         raise ArgumentRefused(
             "a command can't store a dataclass or an enum in a cache with bytes_max, because its size differs between"
             " nodes during a deploy that changes its class: store plain values, or limit the cache with maxsize alone"

@@ -478,7 +478,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         items = dict(items)
         arguments = self.name, items, checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
         if self.bytes_max and self._may_limit_bytes():
-            call_store(self.store.cache_set_limited, *arguments, self.bytes_max, measure_items(self.store, items))
+            call_store(self.store.cache_set_limited, *arguments, self.bytes_max, measure_items(items))
         else:
             call_store(self.store.cache_set, *arguments)
 
@@ -486,7 +486,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         """Set the key only if it is missing; return whether it was set."""
         arguments = self.name, checked_key(key), value, checked_ttl(ttl_seconds), self.maxsize, self.cull_frequency
         if self.bytes_max and self._may_limit_bytes():
-            sizes = measure_items(self.store, {key: value})
+            sizes = measure_items({key: value})
             return call_store(self.store.cache_add_limited, *arguments, self.bytes_max, sizes)
         return call_store(self.store.cache_add, *arguments)
 
