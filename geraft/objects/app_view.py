@@ -19,6 +19,7 @@ class AppView(Protocol):
     has_own_deadline: bool
     has_converted: bool
     fills_structures: bool
+    has_built_in_writes: bool
     default_hash: Callable[[], bytes | None] | None
     is_locked: Callable[[], bool]
     is_own_call: Callable[[bytes], bool]

@@ -234,6 +234,7 @@ def test_attribute_that_an_old_snapshot_lacks_is_added_only_after_the_upgrade(
 
 STOCK = """
 import sys, geraft
+from pathlib import Path
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 directory, address, step = sys.argv[1:]
@@ -245,15 +246,23 @@ class Shop(Structures, name="Structures"):
 
 kind = Shop if step == "subclass" else Structures
 with geraft.open(directory + "/n1", kind, id="n1", members=dict(n1=address), timeout_seconds=60) as opened:
+    if step == "old snapshot":
+        opened.node.take_snapshot()
     print(opened.with_options(timeout_seconds=60).dict("stock").incr("tea"))
+    old_end = Path(directory, "old end")
     if step == "upgrade":
-        wait_until("a snapshot", lambda: opened.node.status().snapshot_index)
+        wait_until("a snapshot", lambda: opened.node.status().snapshot_index > int(old_end.read_text()))
+    old_end.write_text(str(opened.node.read_index()))
 """
 
 
-def test_class_that_is_added_after_the_upgrade_leaves_the_old_data_unchanged(site: Site, release_080: Path) -> None:
+@pytest.mark.parametrize("old_step", ["old", "old snapshot"])
+def test_class_that_is_added_after_the_upgrade_leaves_the_old_data_unchanged(
+    site: Site, release_080: Path, old_step: str
+) -> None:
     arguments = [str(site.directory), site.address]
-    assert run(release_080, "-c", STOCK, *arguments, "old").strip() == b"1"
+    assert run(release_080, "-c", STOCK, *arguments, old_step).strip() == b"1"
+    assert "ClassEdited: " in run_script(STOCK, [*arguments, "subclass"], python_path=[], timeout_seconds=240).stderr
     for step, count in (("upgrade", "2"), ("subclass", "3")):
         done = run_script(STOCK, [*arguments, step], python_path=[], timeout_seconds=240)
         assert done.stdout.strip() == count, done.stderr

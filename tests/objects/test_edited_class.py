@@ -184,3 +184,11 @@ def test_member_with_a_feed_gets_entries_instead_of_a_snapshot_after_a_restart(m
     with machine.run() as bank:
         raft = bank.node.raft_node._runtime.parts.raft
         assert index <= raft.sendable_after < later <= raft.snapshot.index
+
+
+def test_built_in_write_stores_the_initial_attributes(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    with machine.run(STRUCTURES) as bank:
+        bank.dict("d").incr("visits")
+    with machine.run(STRUCTURES, ('{"bob": 0}', '{"bob": 7}')) as bank:
+        assert bank.all() == {"bob": 0}

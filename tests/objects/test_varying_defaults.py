@@ -8,6 +8,7 @@ from datetime import date, datetime
 from itertools import count
 from pathlib import Path
 from random import Random
+from time import time
 from typing import Any
 from uuid import uuid4
 
@@ -114,7 +115,9 @@ def test_field_that_was_always_there_is_accepted_and_an_older_writer_is_refused(
 
 
 @pytest.mark.parametrize("padding", [0, 10, 20])
-@pytest.mark.parametrize("factory", [uuid4, datetime.now, date.today, count().__next__, lambda: [Random().random()]])
+@pytest.mark.parametrize(
+    "factory", [uuid4, datetime.now, date.today, count().__next__, lambda: [Random().random()], lambda: int(time())]
+)
 def test_varying_default_is_found_in_any_schema(factory: Any, padding: int) -> None:
     packed = pack({"users": (user_class(padding)("ann"),)})
     present = user_class(padding, default_factory=factory)("bob", token=1)

@@ -104,7 +104,7 @@ WRITES: dict[str, Callable[[Any, int], object]] = {
 
 @pytest.mark.usefixtures("traced")
 @pytest.mark.parametrize(
-    ("kind", "write"), [*((Structures, write) for write in WRITES), (Shop, "cache"), (Shop, "cache of pairs")]
+    ("kind", "write"), [*((Structures, write) for write in WRITES), (Shop, "cache"), (Shop, "cache of records")]
 )
 def test_structures_need_about_their_own_size(kind: type[Structures], write: str) -> None:
     cluster = MemoryCluster(kind)
@@ -178,7 +178,19 @@ def test_rule_51_change_in_place_by_a_subclass_does_not_reach_the_copy(key: int,
     for _ in range(2):
         with pytest.raises(CommandFailed):
             shop.append(key, True)
+        cluster.app._undo.roll_back()
         assert shop.dict("d")[key] == wrap([0, 1])
+
+
+def test_rule_51_old_call_changes_no_value_of_the_copy() -> None:
+    cluster = MemoryCluster(Shop, feature_level=7)
+    shop = cluster.object()
+    shop.dict("d").update(dict.fromkeys(range(600), bytes(100)) | {0: [0]})
+    renew_copy(cluster)
+    shop.append(0, False)
+    with pytest.raises(CommandFailed):
+        shop.append(0, True)
+    assert shop.dict("d")[0] == [0, 1]
 
 
 @pytest.mark.parametrize("count", [1, 16, 17, 40])

@@ -61,13 +61,14 @@ def load_with_variables(
 
     If the name is taken, by a stored attribute or by an earlier variable, an underscore is appended to it.
 
-    Raises ClassEdited if an old snapshot lacks an attribute that __init__ sets, unless is_unedited. Feature level 8
-    takes all attributes as stored, so each node would keep its own initial value, and a rename would go unnoticed.
+    Raises ClassEdited if an old snapshot lacks something that __init__ sets, unless is_unedited. The old entries would
+    change it, and feature level 8 would take each node's own value as stored. A rename would go unnoticed.
     """
     state, unset = make(), object()
     attributes, initial, names = vars(state), attributes_of(state), {name for name, _ in variables}
     watched = initial.keys() & names if user_method(type(state), "restore") else initial.keys()
     attributes.update(dict.fromkeys(watched, unset))
+    structures = dict(state._geraft_structures())
     load(lambda: state, class_name, snapshot)
     lacking = {name for name in watched if attributes.get(name) is unset}
     taken = (names & attributes.keys()) - lacking
@@ -89,10 +90,14 @@ def load_with_variables(
                 f" attributes. Nothing is lost: set self.{attribute} in __init__{own}, and use that attribute. To drop"
                 " the stored value instead, add the keyword replicated_variables=[] to the class"
             )
-    if (added := sorted(lacking - taken)) and state.context.outcomes is None and not is_unedited:
+    added = [f"self.{name}" for name in sorted(lacking - taken)]
+    added += [
+        f"the structure {name!r}" for name, one in structures.items() if state._geraft_structures().get(name) is one
+    ]
+    if added and state.context.outcomes is None and not is_unedited:
         raise ClassEdited(
-            f"the snapshot is from geraft 0.8.0 or earlier, and lacks self.{added[0]}, which __init__ sets. Nothing is"
-            " lost: start all nodes once with the attributes of that time, and add the others afterwards. See"
+            f"the snapshot is from geraft 0.8.0 or earlier, and lacks {added[0]}, which __init__ sets. Nothing is"
+            " lost: restore and start all nodes with the __init__ of that time, and edit it afterwards. See"
             " docs/operations/upgrades.md"
         )
     return state

@@ -15,13 +15,13 @@ from geraft.objects.bounded import TooCostly
 from geraft.objects.calls import FAILED, REFUSED, is_batch, pack_batch_result, pack_failure, pack_result, read_call
 from geraft.objects.context import TIME
 from geraft.objects.methods import Method
-from geraft.objects.outcomes.entries import CREATE, HEAD_BYTES, Outcome, owner_code, pack_outcome, pack_shape
+from geraft.objects.outcomes.entries import HEAD_BYTES, Outcome, owner_code, pack_outcome, pack_shape
 from geraft.objects.outcomes.sealed import ReadOnly
 from geraft.objects.state_machine.failures import describe_failure, shorten
 from geraft.objects.state_machine.live_object import LiveObject
 from geraft.objects.state_machine.method_table import MethodTable
 from geraft.objects.state_machine.working_copy import AttributeCopy, OwnFormatCopy, Run, WorkingCopy
-from geraft.objects.values import ClassMismatch, Malformed, Unserializable, pack_new, unpack
+from geraft.objects.values import ClassMismatch, Malformed, Unserializable, pack_new
 from geraft.threads.signal_handlers import raised_by_signal_handler
 
 log = Logger(__name__)
@@ -107,8 +107,8 @@ class Runner:
             log.error("%s.next_deadline returns %s s, which time_passed has already got", live.name, deadline)
             deadline = None  # the leader would run time_passed without end
         if not parts:
-            has_structures = any(unpack(change)[0] == CREATE for change in copy.changes[:first_count])
-            if has_structures or len(copy.changes) > first_count or deadline != applied.deadline:
+            is_initial = live.built_in_time_passed is not None and copy.shape() != applied.shape
+            if is_initial or len(copy.changes) > first_count or deadline != applied.deadline:
                 parts.append((b"", b"", *self._take_changes()))
         elif len(copy.changes) > self._logged_count:
             shape, changes = self._take_changes()
