@@ -48,7 +48,16 @@ from geraft.core.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from geraft.errors import AnswerLost, CommandFailed, GeraftError, NotLeader, ReadFailed, Refused, StorageError
+from geraft.errors import (
+    AnswerLost,
+    ClassEdited,
+    CommandFailed,
+    GeraftError,
+    NotLeader,
+    ReadFailed,
+    Refused,
+    StorageError,
+)
 from geraft.feeds.items import Compacted, FeedItem, FeedPage, FeedRequest
 from geraft.kv import KeyValueApp, compare_and_set, delete, get, list_pairs, put
 from geraft.objects.app import ObjectApp
@@ -676,7 +685,7 @@ TARGETS = {
         ),
         Target("page_command", apply_page_command, (Refused, ReadFailed), page_commands, slow=True, in_tree=False),
         Target("page_snapshot", read_page_snapshot, (StorageError,), page_snapshots, in_tree=False),
-        Target("object_snapshot", restore_object, (StorageError,), object_snapshots, in_tree=False),
+        Target("object_snapshot", restore_object, (StorageError, ClassEdited), object_snapshots, in_tree=False),
         Target("scenario", replay_scenario, (scenarios.ScenarioError,), scenario_examples, slow=True, in_tree=False),
         Target("snapshot_file", snapshot_file, (StorageError,), snapshot_examples, slow=True),
         Target("file_store", file_store, (StorageError,), file_store_examples, slow=True),

@@ -23,7 +23,7 @@ import pytest
 from chosen_keys import chosen_keys
 
 from geraft import Client
-from geraft.errors import AnswerForgotten, Refused
+from geraft.errors import AnswerForgotten, CommandFailed, Refused
 from geraft.kv import decode_value, get, put
 from geraft.objects.calls import pack_batch, read_answer, seal_method
 from geraft.objects.omitted import VARIABLE
@@ -253,18 +253,17 @@ def leave_out(cluster: Cluster, mark: str, monkeypatch: pytest.MonkeyPatch) -> N
     cluster.start()
 
 
-def test_entry_that_no_node_can_apply_is_skipped_by_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_without_memory_fails_and_stops_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(PROGRAMS)
     from heavy import Heavy
 
     with running(tmp_path, "--app", "heavy:Heavy") as cluster:
-        with cluster.client(PATIENT_SECONDS) as client:
+        with patient_client(cluster) as client:
             heavy = Heavy.over(client)
             assert heavy.add(1) == 1
-            heavy.fill.commit()
-        leave_out(cluster, wait_until_stuck(cluster), monkeypatch)
-        with cluster.client(PATIENT_SECONDS) as client:
-            assert Heavy.over(client).add(2) == 3
+            with pytest.raises(CommandFailed, match="MemoryError"):
+                heavy.fill()
+            assert heavy.add(2) == 3
         cluster.wait_until_even(timeout_seconds=PATIENT_SECONDS)
 
 

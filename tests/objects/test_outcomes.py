@@ -27,6 +27,7 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_call, seal_method
 from geraft.objects.outcomes.entries import call_in
 from geraft.objects.state_machine.runner import RunPlan
+from geraft.objects.values import seal
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
@@ -439,3 +440,37 @@ def test_call_that_no_leader_has_run_is_refused_by_each_node() -> None:
     with pytest.raises(Refused, match="without the leader having run it"):
         pair.follower.process_write(call_in(pair.entry), 9)
     assert pair.values(lambda self: self.items) == [1]
+
+
+def test_unknown_call_that_no_leader_has_run_is_refused_like_a_known_one() -> None:
+    """During a deploy, some nodes have the command and others lack it."""
+    pair = Pair(count=0)
+    method = type(pair.thing).write
+    call = pack_call(seal("command", "Thing", "added later", 1, 1), method, (0,))
+    with pytest.raises(Refused, match="without the leader having run it"):
+        pair.follower.process_write(call, 1)
+
+
+def test_failure_within_a_built_in_command_fails_a_command_that_catches_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    def catch(self: Any) -> None:
+        self.dict("whole")["key"] = 1
+        with suppress(ZeroDivisionError):
+            self.dict("failing")["key"] = 1
+
+    monkeypatch.setattr("geraft.structures.base.state.check_name", lambda name: 1 / (name != "failing"))
+    pair = Pair(Structures)
+    with pytest.raises(CommandFailed, match="ZeroDivisionError"):
+        pair.command(catch)
+    assert pair.values(lambda self: self.names()) == {}
+
+
+def test_views_and_pop_work_as_in_a_plain_object() -> None:
+    def use(self: Any) -> Any:
+        for _, heap in reversed(self.heaps.items()):
+            heapq.heappush(heap, self.one.pop())
+        return repr(self.heaps.items()), repr(self.heaps.values())
+
+    attributes = {"heaps": {"a": [2]}, "one": {1}}
+    pair, plain = Pair(**attributes), SimpleNamespace(**copy.deepcopy(attributes))
+    assert pair.command(use) == use(plain)
+    assert pair.values(lambda self: (self.heaps, self.one)) == ({"a": [1, 2]}, set())

@@ -362,7 +362,7 @@ def test_rule_49_checkpoint_has_no_attribute_that_the_snapshot_lacks(site: Site,
             write(store, "third")
     site.kind = shop(price=20)
     with site.running() as store:
-        assert store.price_now() == 20
+        assert store.price_now() == (10 if writes else 20), "only a write stores the initial value"
 
 
 # A state that differs between the nodes

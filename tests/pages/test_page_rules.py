@@ -702,8 +702,10 @@ def test_rule_34_wrapped_app_makes_no_reference() -> None:
     for is_wrapped in (False, True):
         with single_app() as node:
             node.app.feature_level_raised(FEATURE_LEVEL)
-            view = Mock(raft=Mock(count_voters=lambda: 3), wall_clock=float)
-            DatabasesExtension(node.app, object() if is_wrapped else node.app).on_start(view)
+            view = Mock(raft=Mock(count_voters=lambda: 3, last_applied=0, last_index=0), wall_clock=float)
+            extension = DatabasesExtension(node.app, object() if is_wrapped else node.app)
+            extension._read_log = Mock(return_value=[])
+            extension.on_start(view)
             node.commit_in_turn("a")
             assert node.is_reference(node.take_snapshot()) != is_wrapped
 

@@ -116,7 +116,9 @@ MUTATIONS = {
         0,
     ),
     # A value that the draft has not opened is read-only.
-    "sealed value accepts a change": Mutation(sealed.refuse_change, "raise ReadOnly", "str", WRONG, "faults", 0),
+    "sealed value accepts a change": Mutation(
+        sealed.refuse_change, "error = ReadOnly", "return ReadOnly", WRONG, "faults", 0
+    ),
     # Sessions can expire within a turn.
     "calls of sessions do not run last": Mutation(
         Turns.advance,

@@ -37,7 +37,7 @@ EMPTY_PAGES = (EMPTY_PAGE,) * PAGE_COUNT
 class MemoryStore(SimpleRaftApp):
     """The page store of the only database, and the structures beside it. A crash loses its content."""
 
-    has_data_files = has_user_code = False
+    has_data_files = has_user_code = has_converted = False
     kind, default_hash = Structures, None
 
     def __init__(self) -> None:

@@ -12,6 +12,7 @@ import pytest
 from test_restored_state import LEVELS, restart
 
 import geraft
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import ArgumentRefused, CommandFailed, Refused
 from geraft.objects.values import pack, unpack
 from geraft.structures import Structures
@@ -72,6 +73,11 @@ def filled(level: int) -> MemoryCluster[Shop]:
     shop.once_take("job", 0.0, b"claim", 60.0)
     cluster.app.state_hash(0, False)
     return cluster
+
+
+def joined(snapshot: Any) -> bytes:
+    """Return the snapshot of a copy, which is made at once below feature level 8, and else in pieces."""
+    return snapshot if isinstance(snapshot, bytes) else b"".join(snapshot)
 
 
 def structures_of(cluster: MemoryCluster[Shop]) -> bytes:
@@ -138,7 +144,7 @@ def test_value_changed_in_place_changes_neither_snapshot_nor_hash_of_an_earlier_
     make = cluster.app.begin_snapshot()
     run(cluster, lambda shop: READS[read](shop).append(1))
     incremental = cluster.app.state_hash(0, False)
-    assert b"".join(make()) == expected
+    assert joined(make()) == expected
     assert incremental == restart(cluster).app.state_hash(0, True)
 
 
@@ -371,12 +377,12 @@ def test_query_copies_no_value_to_find_a_key(copied: list[bytes]) -> None:
 
 @pytest.mark.parametrize("read", ["dict item", "dict popitem", "list item", "list pop"])
 def test_change_in_place_does_not_reach_a_snapshot_that_a_later_one_has_overtaken(read: str) -> None:
-    cluster = filled(3)
+    cluster = filled(FEATURE_LEVEL)
     expected = cluster.app.snapshot()
     make = cluster.app.begin_snapshot()
     cluster.app.begin_snapshot()()
     run(cluster, lambda shop: READS[read](shop).append(1))
-    assert b"".join(make()) == expected
+    assert joined(make()) == expected
 
 
 def test_plain_object_copies_values_as_a_cluster_does() -> None:
