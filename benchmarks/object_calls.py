@@ -1,9 +1,9 @@
 """CPU time of the calls of a replicated object, with three nodes and their callers in one process.
 
-    python benchmarks/object_calls.py [--against DIRECTORY] [--rounds 5] [--calls 300]
+    python benchmarks/object_calls.py [--against DIRECTORY] [--rounds 40] [--calls 50]
 
 Prints the median CPU time of each kind of call. With --against, a directory that holds the package `geraft` of another
-release, the two releases alternate, and the medians of the ratios within a round are printed too.
+release, the two releases alternate in short rounds, and the medians of the ratios within a round are printed too.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 from run_limits import parse_and_supervise
@@ -104,62 +105,76 @@ def cpu_seconds(call: Callable[[], object], count: int, threads: int = 1) -> flo
             with suppress(geraft.Refused):
                 call()
 
-    run(max(count // 10, 1))
     with ThreadPoolExecutor(threads) as pool:
         began = time.process_time()
         list(pool.map(run, [count] * threads))
         return (time.process_time() - began) / (count * threads)
 
 
-def measure(calls: int) -> dict[str, float]:
-    few, items = max(calls // 6, 1), calls * 1000 // 3
+def cases(calls: int) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    """Yield the name of each kind of call, and the arguments of cpu_seconds for it."""
+    few, items = max(calls // 5, 1), calls * 2000
     with leader_of(Bank) as bank:
-        found = {"one caller": cpu_seconds(bank.add, calls), "64 threads": cpu_seconds(bank.add, few, THREADS)}
-        found |= {"refusal": cpu_seconds(bank.refuse, calls), "query": cpu_seconds(bank.total, 3 * calls)}
-        found["many() of 1,000"] = cpu_seconds(lambda: bank.add.many([()] * 1000), max(few // 5, 1))
+        yield "one caller", (bank.add, calls)
+        yield "64 threads", (bank.add, few, THREADS)
+        yield "refusal", (bank.refuse, calls)
+        yield "query", (bank.total, 3 * calls)
+        yield "many() of 1,000", (lambda: bank.add.many([()] * 1000), max(few // 2, 1))
         bank.fill(items)
-        found[f"append to {items:,} items"] = cpu_seconds(bank.append, calls)
-        found[f"scan of {items // 10:,} dataclasses"] = cpu_seconds(bank.scan, few)
+        yield f"append to {items:,} items", (bank.append, calls)
+        yield f"scan of {items // 10:,} dataclasses", (bank.scan, few)
         bank.fill(items, has_lists=True)
-        found["the same with a list in each"] = cpu_seconds(bank.scan, few)
+        yield "the same with a list in each", (bank.scan, few)
     with leader_of(TimedBank) as bank:
         bank.fill(items)
-        found["the scan in time_passed"] = cpu_seconds(bank.add, few)
+        yield "the scan in time_passed", (bank.add, few)
     with leader_of(Shop) as shop:
-        found["subclass of Structures"] = cpu_seconds(lambda: shop.book("ann", 1), calls)
+        yield "subclass of Structures", (lambda: shop.book("ann", 1), calls)
     with leader_of(Structures) as store:
-        found["built-in incr"] = cpu_seconds(lambda: store.dict("counts").incr("pages"), calls)
-    return found
+        yield "built-in incr", (lambda: store.dict("counts").incr("pages"), calls)
 
 
-def measure_in_process(source: Path, calls: int) -> dict[str, float]:
-    command = [sys.executable, __file__, "--rounds", "0", "--calls", str(calls)]
-    environment = os.environ | {"PYTHONPATH": str(source), "GERAFT_PLUGINS_OFF": "all"}
-    found: dict[str, float] = json.loads(subprocess.check_output(command, env=environment).splitlines()[-1])
-    return found
+def serve_rounds(calls: int, rounds: int) -> None:
+    """Measure one round for each line of input, and print its result as JSON."""
+    logging.disable()
+    for name, arguments in cases(calls):
+        for _ in range(rounds):
+            input()
+            print(json.dumps([name, cpu_seconds(*arguments)]), flush=True)
+    input()
+    print(json.dumps(["", 0.0]), flush=True)
+
+
+def next_round(process: subprocess.Popen[str]) -> tuple[str, float]:
+    assert process.stdin is not None and process.stdout is not None
+    print(file=process.stdin, flush=True)
+    name, seconds = json.loads(process.stdout.readline())
+    return name, seconds
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", type=Path, help="a directory with the package geraft of another release")
-    parser.add_argument("--rounds", type=int, default=5, help="0 measures in this process, and prints JSON")
-    parser.add_argument("--calls", type=int, default=300, help="calls of each kind; the sizes grow with it")
+    parser.add_argument("--rounds", type=int, default=40, help="rounds for each kind of call")
+    parser.add_argument("--calls", type=int, default=50, help="calls in a round; the sizes grow with it")
+    parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     options = parse_and_supervise(parser)
-    if not options.rounds:
-        logging.disable()
-        print(json.dumps(measure(options.calls)))
+    if options.serve:
+        serve_rounds(options.calls, options.rounds + 1)
         return
-    sources = [Path(geraft.__file__).parent.parent, *filter(None, [options.against])]
-    rounds = []
-    for number in range(options.rounds):
-        found = {source: measure_in_process(source, options.calls) for source in sources[:: -1 if number % 2 else 1]}
-        rounds.append([found[source] for source in sources])
-    for name in rounds[0][0]:
-        line = f"{name:32} {statistics.median(one[0][name] for one in rounds) * 1e6:9,.0f} µs"
-        if options.against:
-            ratios = [own[name] / other[name] for own, other in rounds]
-            line += f"  ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        print(line)
+    command = [sys.executable, __file__, "--serve", "--rounds", str(options.rounds), "--calls", str(options.calls)]
+    with ExitStack() as stack:
+        processes = []
+        for source in (Path(geraft.__file__).parent.parent, *filter(None, [options.against])):
+            environment = os.environ | {"PYTHONPATH": str(source), "GERAFT_PLUGINS_OFF": "all"}
+            process = subprocess.Popen(command, env=environment, stdin=PIPE, stdout=PIPE, text=True)
+            processes.append(stack.enter_context(process))
+        while name := [next_round(process) for process in processes][0][0]:  # noqa: RUF015  (all must warm up)
+            rounds = [[next_round(process)[1] for process in processes] for _ in range(options.rounds)]
+            line = f"{name:32} {statistics.median(one[0] for one in rounds) * 1e6:9,.0f} µs"
+            if options.against:
+                line += f"  ratio {statistics.median(own / other for own, other in rounds):.2f}"
+            print(line, flush=True)
 
 
 if __name__ == "__main__":
