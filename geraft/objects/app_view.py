@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 from geraft.objects.context import Context
 from geraft.objects.name_guard import NameGuard
+from geraft.objects.state_machine.dispatcher import Dispatcher
 from geraft.objects.state_machine.runner import RunPlan
 
 
@@ -23,19 +24,10 @@ class AppView(Protocol):
     default_hash: Callable[[], bytes | None] | None
     is_locked: Callable[[], bool]
     is_own_call: Callable[[bytes], bool]
-    take_missing_method: Callable[[], bool]
+    dispatcher: Dispatcher
 
     @property
     def context(self) -> Context: ...
-
-    @property
-    def accepts_old_calls(self) -> bool: ...
-
-    @property
-    def has_refused_a_call(self) -> bool: ...
-
-    @property
-    def has_run_old_calls(self) -> bool: ...
 
     def run_calls(self, plan: RunPlan, requests: list[bytes]) -> list[bytes]: ...
 
@@ -44,5 +36,3 @@ class AppView(Protocol):
     def is_deadline_reached(self) -> bool: ...
 
     def prepare_snapshot(self) -> bool: ...
-
-    def way_out(self, index: int) -> str: ...

@@ -24,6 +24,7 @@ from geraft.objects.values import pack, pack_new, unpack
 from geraft.threads.signal_handlers import raised_by_signal_handler
 
 Run = Callable[[Any], Any]
+MARK = structure_mark("")
 
 
 class WorkingCopy(ABC):
@@ -82,7 +83,7 @@ class AttributeCopy(WorkingCopy):
 
     def _begin(self) -> None:
         live, stored = self._live, self._stored
-        self._marks = {name for name in stored if name.startswith(structure_mark(""))}
+        self._marks = {name for name in stored if name.startswith(MARK)}
         self._marks.update(map(structure_mark, live.initial_structures))
         if OWN_SNAPSHOT in stored:  # the class has dropped its snapshot()
             restored = attributes_of(live.rebuild(vars(live.state)[OWN_SNAPSHOT]))
