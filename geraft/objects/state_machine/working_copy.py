@@ -84,6 +84,8 @@ class AttributeCopy(WorkingCopy):
     def _begin(self) -> None:
         live, stored = self._live, self._stored
         self._marks = {name for name in stored if name.startswith(MARK)}
+        self._shape: tuple[set[str], Shape] | None = None
+        """The last result of shape(), after the names from which it was computed."""
         self._marks.update(map(structure_mark, live.initial_structures))
         if OWN_SNAPSHOT in stored:  # the class has dropped its snapshot()
             restored = attributes_of(live.rebuild(vars(live.state)[OWN_SNAPSHOT]))
@@ -137,8 +139,9 @@ class AttributeCopy(WorkingCopy):
         if opened.refused and not raised_by_signal_handler(raised):
             raised = opened.refused[0]
         try:
-            self.changes += end_recording()
-            self._indexes.update(dict.fromkeys(range(count, len(self.changes)), self.context.index))
+            if recorded := end_recording():
+                self.changes += recorded
+                self._indexes.update(dict.fromkeys(range(count, len(self.changes)), self.context.index))
             self.changes += Draft(self._attributes, opened).finish(attributes_of(view))
         except BaseException as error:  # so the changes are unknown
             del self.changes[count:]
@@ -163,8 +166,10 @@ class AttributeCopy(WorkingCopy):
             self._copy_attributes(names)
 
     def shape(self) -> Shape:
-        initial, names = self._live.initial_names, attributes_of(self.view)
-        return Shape(initial.union(names, self._marks), initial.intersection(names))
+        if self._shape is None or self._attributes.keys() != self._shape[0]:
+            initial, names = self._live.initial_names, attributes_of(self.view)
+            self._shape = set(self._attributes), Shape(initial.union(names, self._marks), initial.intersection(names))
+        return self._shape[1]
 
 
 def _attribute_of(change: list[Any]) -> str:
