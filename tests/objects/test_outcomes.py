@@ -474,3 +474,9 @@ def test_views_and_pop_work_as_in_a_plain_object() -> None:
     pair, plain = Pair(**attributes), SimpleNamespace(**copy.deepcopy(attributes))
     assert pair.command(use) == use(plain)
     assert pair.values(lambda self: (self.heaps, self.one)) == ({"a": [1, 2]}, set())
+
+
+def test_later_call_of_a_batch_does_not_change_the_value_that_a_structure_has_got() -> None:
+    pair = Pair(Structures, cart=[1])
+    pair.command(lambda self: self.dict("orders").set("ann", self.cart), lambda self: self.cart.clear())
+    assert pair.values(lambda self: (self.dict("orders")["ann"], self.cart)) == ([1], [])

@@ -197,7 +197,8 @@ class Runner:
                 return self._run_call(calls[0], request, used_bytes, 0)
             except _Failure as failure:
                 return failure.answer
-        if not self._expects_refusals:
+        has_structures = self._live.built_in_time_passed is not None  # they must get their copies after each call
+        if not (self._expects_refusals or has_structures):
             if (answers := self._try_at_once(calls, used_bytes)) is not None:
                 return pack_batch_result(answers)
             calls = self._methods.calls_in(request, "command")
