@@ -51,6 +51,11 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.05)
 
 
+def _wait_for_newest_level(node: Any) -> None:
+    """Wait until the feature level has risen. A query may be answered before that."""
+    wait_until(lambda: (status := node.status()).feature_level == status.feature_level_supported)
+
+
 def pairs_of(node: RaftNode, consistency: str = "linearizable") -> dict[str, str]:
     encoded = node.read(list_pairs(""), consistency, TIMEOUT_SECONDS)
     return {key: value.decode("latin-1") for key, value in dict(decode_pairs(encoded)).items()}
@@ -248,6 +253,7 @@ def read_structures(directory: Path, held: Held) -> Held:
     from geraft.structures import Structures
 
     with geraft.open(directory / "n1", Structures, id="n1", listen=ANY_ADDRESS) as store:
+        _wait_for_newest_level(store.node)
         found = _structures(store)
         jobs = store.queue("jobs", attempts_max=1)
         with store.lock("report") as lock:
@@ -296,6 +302,7 @@ def read_sql(directory: Path, held: Held) -> Held:
     import geraft.sql
 
     with geraft.open(directory / "n1", geraft.sql.Database, id="n1", listen=ANY_ADDRESS) as database:
+        _wait_for_newest_level(database.node)
         found = {"tables": _tables(database)}
         database.execute("insert into dogs (name) values ('new')")
         assert database.execute("select what from log order by rowid desc").fetchone()[0] == "came"
@@ -336,6 +343,7 @@ def read_objects(directory: Path, held: Held) -> Held:
     import geraft
 
     with geraft.open(directory / "n1", Bank, id="n1", listen=ANY_ADDRESS) as bank:
+        _wait_for_newest_level(bank.node)
         return {
             "accounts": bank.all(),
             "drawn": bank.last_drawn(),
@@ -520,6 +528,7 @@ def read_outcomes(directory: Path, held: Held) -> Held:
     import geraft
 
     with geraft.open(directory / "n1", Till, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as till:
+        _wait_for_newest_level(till.node)
         return till.content()
 
 
@@ -764,6 +773,7 @@ def read_variables(directory: Path, held: Held) -> Held:
     import geraft
 
     with geraft.open(directory / "n1", Shop, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as shop:
+        _wait_for_newest_level(shop.node)
         return shop.content()
 
 
@@ -909,6 +919,7 @@ def read_declared_variables(directory: Path, held: Held) -> Held:
     import geraft
 
     with geraft.open(directory / "n1", Depot, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as depot:
+        _wait_for_newest_level(depot.node)
         return depot.content()
 
 
@@ -1206,6 +1217,7 @@ def read_subclass(directory: Path, held: Held) -> Held:
     from stall import Stall
 
     with _open(directory, Stall) as stall:
+        _wait_for_newest_level(stall.node)
         return _sales(stall)
 
 
