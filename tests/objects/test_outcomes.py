@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from functools import cached_property
+from functools import cache, cached_property, lru_cache
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
@@ -268,6 +268,38 @@ def test_stored_values_work_with_the_standard_library() -> None:
 
     items = {"a": [Order(1, {"b": [2]})], "s": {1}}
     assert Pair(items=items).values(use) == ([True, True], '{"cents": 1, "lines": {"b": [2]}}', repr(items), True)
+
+
+@lru_cache
+def account_of(thing: Any) -> Any:
+    return thing.accounts.setdefault("ann", [])
+
+
+class Caching:
+    method = cache(account_of.__wrapped__)
+    attribute = property(cache(account_of.__wrapped__))
+
+
+@pytest.mark.parametrize("base", [geraft.ReplicatedObject, Structures])
+@pytest.mark.parametrize("reach", [account_of, operator.methodcaller("method"), operator.attrgetter("attribute")])
+def test_change_through_a_cached_method_is_stored(base: Any, reach: Callable[[Any], Any]) -> None:
+    pair = Pair(type("Base", (Caching, base), {}), accounts={})
+    for number in range(4):
+        with pytest.raises(Refused):
+            pair.command(lambda self: refuse(reach(self).append("refused")))
+        for _ in range(2):
+            pair.command(lambda self, number=number: reach(self).append(number))
+            assert pair.run_count == 1
+    assert pair.values(lambda self: self.accounts) == {"ann": [0, 0, 1, 1, 2, 2, 3, 3]}
+
+
+def test_cache_of_a_method_does_not_grow_with_the_calls() -> None:
+    class Base(geraft.ReplicatedObject):
+        rate = cache(lambda self: 7)
+
+    pair = Pair(Base)
+    assert [pair.values(lambda self: self.rate()) for _ in range(3)] == [7] * 3
+    assert Base.rate.cache_info().currsize == 1
 
 
 def test_cached_property_follows_a_change() -> None:

@@ -30,7 +30,7 @@ MARK = structure_mark("")
 class WorkingCopy(ABC):
     """For one thread, under the object's lock.
 
-    view: the object that the user's methods get as `self`.
+    view: the object with the attributes on which the user's methods run.
     changes: the encoded changes of the present run, which lead from the node's state to `view`.
     """
 
@@ -76,10 +76,8 @@ class AttributeCopy(WorkingCopy):
 
     def __init__(self, live: LiveObject) -> None:
         super().__init__(live)
-        self.view = object.__new__(_view_class(live.kind))
-        self.view._geraft_context = self.context
-        self._attributes = vars(self.view)
-        self._attributes.update({name: working_copy_of(one) for name, one in attributes_of(live.state).items()})
+        self._attributes = {name: working_copy_of(one) for name, one in attributes_of(live.state).items()}
+        self.view = _view_class(live.kind)._geraft_new_self(self._attributes, self.context)
 
     def _begin(self) -> None:
         live, stored = self._live, self._stored
@@ -127,7 +125,7 @@ class AttributeCopy(WorkingCopy):
         self._attributes.update({name: working_copy_of(value) for name, value in copies.items()})
 
     def watch(self, run: Run, *, opens_all: bool) -> Any:
-        view, count = self.view, len(self.changes)
+        view, count = type(self.view)._geraft_new_self(self._attributes, self.context), len(self.changes)
         opened = OpenedValues(attributes_of(view), opens_all=opens_all)
         end_recording = self._live.kind._geraft_record(view)
         raised = None
@@ -179,7 +177,7 @@ def _attribute_of(change: list[Any]) -> str:
     return name
 
 
-def _view_class(kind: Any) -> type:
+def _view_class(kind: Any) -> Any:
     """Return a subclass whose objects open each attribute that the running call reads."""
     constants: dict[str, Any] = {}
     read = kind.__getattribute__
@@ -201,8 +199,7 @@ def _view_class(kind: Any) -> type:
         return constants[name]
 
     members = {"__getattribute__": get, "__class__": kind, "__slots__": (), LINK: None}
-    made: type = type(kind)(kind.__name__, (kind,), members | {"__module__": kind.__module__})
-    return made
+    return type(kind)(kind.__name__, (kind,), members | {"__module__": kind.__module__})
 
 
 class OwnFormatCopy(WorkingCopy):
