@@ -337,6 +337,7 @@ def _set_up_child(program: str, environment: dict[str, str], directory: str, des
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)
         close(descriptor)
+    of_server = os.environ.get("PYTHONPATH", "").split(os.pathsep)  # that of its first caller
     os.environ.clear()
     os.environ.update(environment)
     time.tzset()
@@ -344,7 +345,7 @@ def _set_up_child(program: str, environment: dict[str, str], directory: str, des
     os.chdir(directory)
     home = os.path.dirname(os.path.abspath(program)) if program.endswith(".py") else directory
     first = [home, *environment.get("PYTHONPATH", "").split(os.pathsep)]
-    sys.path[:] = [*first, *(path for path in sys.path if path not in first)]
+    sys.path[:] = [*first, *(path for path in sys.path if path not in first + of_server)]
 
 
 def _main(descriptor: int, modules: Iterable[str]) -> None:

@@ -280,7 +280,7 @@ def command(site: Site, *arguments: str | Path, accepts: bool = False) -> subpro
 
 BACK_UP = """
 import sys, time, geraft
-sys.path.append(sys.argv[1])
+sys.path.insert(0, sys.argv[1])
 from shop import Shop
 from pathlib import Path
 directory, address, *items = sys.argv[1:]
@@ -288,7 +288,7 @@ bucket = Path(directory, "bucket")
 
 def wait_until(is_saved):
     while not is_saved():
-        time.sleep(0.05)
+        time.sleep(0.05)  # no signal reports a saved file, and the caller limits the time of this script
 
 options = dict(id="n1", members=dict(n1=address), backup=geraft.ContinuousBackup(str(bucket)), timeout_seconds=60)
 with geraft.open(directory + "/n1", Shop, **options) as shop:

@@ -45,6 +45,15 @@ def test_forked_process_has_its_arguments_and_environment(tmp_path: Path, monkey
     assert (tmp_path / "errors").read_text().count("has no attribute 'App'") == 3
 
 
+def test_forked_process_lacks_the_python_path_of_an_earlier_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fork_server, "_servers", {})
+    for directory in [tmp_path / "first"] * fork_server.HASH_SEEDS + [tmp_path / "second"]:
+        done = fork_server.run_script("import sys; print(sys.path)", python_path=[ROOT, directory])
+    assert str(tmp_path / "second") in done.stdout and str(tmp_path / "first") not in done.stdout
+
+
 @pytest.mark.extended
 def test_forked_process_ends_by_signals_and_with_its_stdin(tmp_path: Path) -> None:
     node = ("serve", "--id", "n1", "--storage", "memory", "--listen", "127.0.0.1:0", "--bootstrap", "n1=127.0.0.1:1")
