@@ -87,19 +87,20 @@ def test_start_is_refused_until_the_stored_values_have_the_field(tmp_path: Path,
         assert read(store).token == token
 
 
+@pytest.mark.parametrize("kind", [Users, Structures])
 @pytest.mark.parametrize("place", ["log", "snapshot"])
-def test_later_edit_of_the_default_leaves_the_stored_values_unchanged(tmp_path: Path, place: str) -> None:
+def test_later_edit_of_the_default_leaves_the_stored_values_unchanged(tmp_path: Path, kind: type, place: str) -> None:
     machine = Machine(tmp_path)
-    with machine.open(Users) as store:
-        store.put(user_class()("ann"))
+    with machine.open(kind) as store:
+        write(store, user_class()("ann"))
         before = store.node.take_snapshot() if place == "snapshot" else 0
     user_class(default=100)
-    with machine.open(Users) as store:
-        assert store.get().token == 100
+    with machine.open(kind) as store:
+        assert read(store).token == 100
         wait_until("a snapshot", lambda: store.node.status().snapshot_index > before)
     user_class(default=5000)
-    with machine.open(Users) as store:
-        assert store.get().token == 100
+    with machine.open(kind) as store:
+        assert read(store).token == 100
 
 
 @pytest.mark.parametrize("kind", [Users, Structures])
