@@ -33,6 +33,7 @@ def unregister() -> Iterator[None]:
     yield
     for table in (registry.by_name, registry.with_factories):
         table.pop(NAME, None)
+    registry.decoded_schemas.clear()
 
 
 def user_class(padding: int = 0, **token: Any) -> Any:
