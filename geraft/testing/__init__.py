@@ -4,7 +4,7 @@ disk_apps.py        check that an app with a disk of its own recovers from a cra
 storage_suite.py    StorageSuite: the tests that every RaftStorage must pass
 storage_values.py   its samples, and the comparison of stored values field by field
 power_loss.py       possible contents of a store after a power failure, at every point of a recorded run
-scenarios.py        scenarios of a cluster as text, with the effects that they must have
+traces.py           messages and effects of the core as lines of text
 virtual.py          one server on virtual time, with a disk that writes on request
 simulation/         Simulation: a whole cluster on virtual time, with faults that a single seed determines
 cluster.py          Cluster: real `geraft serve` processes to kill, pause and restart; LinkedCluster: to partition, too

@@ -40,7 +40,7 @@ QUERY_FUNCTIONS = {
 }
 """Functions of geraft.core that take the core or a part of it, and change no state."""
 
-MAY_STEP = {"geraft/runtime/loop/raft_driver.py", "geraft/testing/scenarios.py"}
+MAY_STEP = {"geraft/runtime/loop/raft_driver.py"}
 """The files that call Raft.step. A node calls it through its RaftDriver, which carries out the effects."""
 
 REFEREE_FIELDS = {"change_began_at", "configuration_reported", "leads_since", "reads_asked", "referee", "removed_by"}

@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-
-from geraft.testing.scenarios import ScenarioError, ScenarioRunner, replay
+from scenario_runner import ScenarioError, ScenarioRunner, replay
 
 FOLDER = Path(__file__).parent.parent / "scenarios"
 

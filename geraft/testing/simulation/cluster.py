@@ -31,7 +31,6 @@ from geraft.core.settings import Settings
 from geraft.errors import ConfigError, NodeStopped, NoLeader, NotLeader, OutcomeUnknown, StorageFailed, Unreachable
 from geraft.replicated.sessions import SessionLimits
 from geraft.testing.patience import using_limits
-from geraft.testing.scenarios import show_effect, show_message, show_persist
 from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, Commands, Comparison, can_fold, simple_app_of
 from geraft.testing.simulation.clients import SimulatedClient
@@ -49,6 +48,7 @@ from geraft.testing.simulation.referee import Referee, require
 from geraft.testing.simulation.server import SimulatedServer
 from geraft.testing.simulation.turned_bit import RENEWAL_SECONDS, compare_states, let_a_bit_flip
 from geraft.testing.simulation.world import Server, World
+from geraft.testing.traces import show_effect, show_message, show_persist
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import fail, finish
 from geraft.transport.members.read_questions import OnReadIndex
