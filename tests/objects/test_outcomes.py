@@ -25,9 +25,9 @@ from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import CommandFailed, ConfigError, PartlyApplied, ReadFailed, Refused
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_call, seal_method
-from geraft.objects.outcomes.entries import call_in
+from geraft.objects.outcomes.entries import call_in, read_outcome
 from geraft.objects.state_machine.runner import RunPlan
-from geraft.objects.values import seal
+from geraft.objects.values import seal, unpack_all
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
@@ -258,6 +258,19 @@ def test_small_change_of_a_large_value_has_a_small_entry(change: Callable[[Any],
     assert pair.values(lambda self: [getattr(self, name) for name in attributes]) == [
         getattr(plain, name) for name in attributes
     ]
+
+
+def test_many_keys_are_one_change_and_keep_their_order_and_their_own_values() -> None:
+    pair = Pair(by_name={"a": [], "b": []})
+    pair.command(lambda self: self.by_name.update({"z": self.by_name.pop("a"), **{key: [key] for key in "yabx"}}))
+    assert len(unpack_all(read_outcome(pair.entry).changes)) == 3  # the initial value, the removal, and the keys
+    pair.command(lambda self: self.by_name["y"].append(1))
+    expected = [("b", ["b"]), ("z", []), ("y", ["y", 1]), ("a", ["a"]), ("x", ["x"])]
+    assert pair.values(lambda self: list(self.by_name.items())) == expected
+    with pytest.raises(CommandFailed, match="two places"):
+        pair.command(lambda self: self.by_name.update(dict.fromkeys("cdef", [])))  # noqa: RUF024
+    with pytest.raises(ReadFailed):
+        pair.query(lambda self: self.by_name["x"].clear())
 
 
 def test_stored_values_work_with_the_standard_library() -> None:

@@ -11,7 +11,7 @@ from itertools import compress, count, islice
 from operator import is_, is_not
 from typing import Any
 
-from geraft.objects.outcomes.entries import CLEAR, DELETE, SET, SPLICE
+from geraft.objects.outcomes.entries import CLEAR, DELETE, SET, SPLICE, UPDATE
 from geraft.objects.outcomes.opened import MISSING, OpenedValues, Watch, working_copy_of
 from geraft.objects.outcomes.sealed import (
     MUTATORS,
@@ -31,6 +31,8 @@ LONG_LIST_ITEMS = 256
 """Length from which a list keeps the copy of its items for the next call, and is searched for a pure append."""
 QUEUE_STEP_MAX = 1000
 """Maximum number of items that a call may move through the front of a queue, without the whole being logged."""
+MANY_KEYS = 4
+"""Number of written keys from which a dict gets one change for all of them."""
 _SIMPLE_KEYS = frozenset({str, int, bytes, type(None)})
 
 
@@ -135,10 +137,14 @@ class Draft:
             watch.removed, watch.written = {}, dict.fromkeys(whole, True)
         for key in watch.removed:
             self._log(DELETE, path, key)
-        for key in watch.written:
-            value = None if isinstance(whole, set) else whole[key]
-            if (copy := self._log(SET, path, key, value)) is not value:
-                put(whole, key, copy)
+        keys = watch.written
+        if len(keys) >= MANY_KEYS and whole.__class__ is dict and _SIMPLE_KEYS.issuperset(map(type, keys)):
+            dict.update(whole, self._log(UPDATE, path, None, {key: whole[key] for key in keys}))
+        else:
+            for key in keys:
+                value = None if isinstance(whole, set) else whole[key]
+                if (copy := self._log(SET, path, key, value)) is not value:
+                    put(whole, key, copy)
         if not SCALARS.issuperset(map(type, watch.written)):
             self._seal_new_keys(whole, [key for key, is_new in watch.written.items() if is_new])
         for key in watch.reached:

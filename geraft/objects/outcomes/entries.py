@@ -15,9 +15,9 @@ from zlib import crc32
 from geraft.objects.outcomes.shape import Shape
 from geraft.objects.values import pack, unpack
 
-SET, DELETE, CLEAR, SPLICE = range(4)
+SET, DELETE, CLEAR, SPLICE, UPDATE = range(5)
 """The operations on attributes (sealed.py). The path leads to a container or dataclass; it is empty for the object."""
-CALL, REPLACE, CREATE = range(4, 7)
+CALL, REPLACE, CREATE = range(5, 8)
 """The operations on structures (structures/base/recording.py)."""
 
 OUTCOME = b"\xc1oc"

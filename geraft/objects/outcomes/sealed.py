@@ -13,7 +13,7 @@ from itertools import repeat
 from types import MemberDescriptorType
 from typing import Any
 
-from geraft.objects.outcomes.entries import CLEAR, SET, SPLICE
+from geraft.objects.outcomes.entries import CLEAR, SET, SPLICE, UPDATE
 from geraft.objects.registry import by_kind
 from geraft.objects.values import PLAIN, ClassMismatch, Unserializable
 
@@ -202,6 +202,8 @@ def apply_change(attributes: dict[str, Any], change: list[Any]) -> None:
         )
     elif operation == SPLICE:
         splice(whole, key[0], key[1], sealed_copy(value))
+    elif operation == UPDATE:
+        dict.update(whole, sealed_copy(value))
     elif operation == CLEAR:
         _base_of(whole).clear(whole)
     elif isinstance(whole, set):
