@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from functools import cache, cached_property, lru_cache
+from functools import cache, cached_property, lru_cache, wraps
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
@@ -26,6 +26,7 @@ from geraft.errors import CommandFailed, ConfigError, PartlyApplied, ReadFailed,
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_call, seal_method
 from geraft.objects.outcomes.entries import call_in, read_outcome
+from geraft.objects.outcomes.sealed import ReadOnly
 from geraft.objects.state_machine.runner import RunPlan
 from geraft.objects.values import seal, unpack_all
 from geraft.structures import Structures
@@ -306,13 +307,51 @@ def test_change_through_a_cached_method_is_stored(base: Any, reach: Callable[[An
     assert pair.values(lambda self: self.accounts) == {"ann": [0, 0, 1, 1, 2, 2, 3, 3]}
 
 
+@pytest.mark.parametrize("base", [geraft.ReplicatedObject, Structures])
+def test_each_call_of_a_batch_has_its_own_cache(base: Any) -> None:
+    pair = Pair(type("Base", (base,), {"balance": cache(lambda self: self.cents)}), cents=100)
+
+    def withdraw(self: Any) -> bool:
+        self.cents -= 80 * (is_covered := self.balance() >= 80)
+        return is_covered
+
+    assert pair.command(withdraw, withdraw) == [True, False]
+
+
+@pytest.mark.parametrize("base", [geraft.ReplicatedObject, Structures])
+def test_self_of_an_earlier_call_changes_nothing(base: Any) -> None:
+    pair, kept = Pair(type("Base", (base,), {"__del__": lambda self: setattr(self, "cents", -1)}), cents=1), []
+    pair.command(lambda self: None)
+    pair.command(lambda self: kept.append(self))
+    with pytest.raises(ReadOnly):
+        kept[0].cents = 2
+    with pytest.raises(CommandFailed, match="earlier call"):
+        pair.command(lambda _: delattr(kept[0], "cents"))
+    assert pair.values(lambda self: self.cents) == 1
+
+
+@pytest.mark.parametrize("base", [geraft.ReplicatedObject, Structures])
+def test_own_setattr_gets_only_the_assignments_of_the_user(base: Any) -> None:
+    class Audited(base):
+        def __setattr__(self, name: str, value: Any) -> None:
+            self.audit.append(name)
+            super().__setattr__(name, value)
+
+    pair = Pair(Audited, audit=[])
+    pair.command(lambda self: setattr(self, "cents", 1))
+    pair.command(lambda self: base is Structures and self.queue("mail").put("hello"))
+    assert pair.values(lambda self: self.audit) == ["cents"]
+
+
 def test_cache_of_a_method_does_not_grow_with_the_calls() -> None:
+    cached = cache(lambda self: 7)
+
     class Base(geraft.ReplicatedObject):
-        rate = cache(lambda self: 7)
+        rate = wraps(cached)(lambda self: cached(self))
 
     pair = Pair(Base)
     assert [pair.values(lambda self: self.rate()) for _ in range(3)] == [7] * 3
-    assert Base.rate.cache_info().currsize == 1
+    assert cached.cache_info().currsize == 1
 
 
 def test_cached_property_follows_a_change() -> None:

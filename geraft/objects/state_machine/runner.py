@@ -208,10 +208,10 @@ class Runner:
         """Run a batch like one call, which searches for changes only once. Return None if that has failed."""
         count, answers = len(self._copy.changes), []
 
-        def run(view: Any) -> None:
+        def run() -> None:
             nonlocal used_bytes
             for call in calls:
-                answers.append(_invoke(call, view))
+                answers.append(self._copy.call(partial(_invoke, call)))
                 if (used_bytes := used_bytes + len(answers[-1]) + ANSWER_HEAD_BYTES) > self._room_bytes:
                     break
 
@@ -258,9 +258,9 @@ class Runner:
         copy, count = self._copy, len(self._copy.changes)
         try:
             try:
-                result = copy.watch(run, opens_all=False)
+                result = copy.watch(partial(copy.call, run), opens_all=False)
             except ReadOnly:
-                result = copy.watch(run_again, opens_all=True)
+                result = copy.watch(partial(copy.call, run_again), opens_all=True)
             self._check_size(count, used_bytes + (len(result) if type(result) is bytes else 0))
         except BaseException as error:
             if raised_by_signal_handler(error):
@@ -274,7 +274,8 @@ class Runner:
             return _Failure(pack_failure(REFUSED, shorten(str(error))))
         log.warning("%s.%s has failed, and has changed nothing", self._live.name, name, exc_info=error)
         if isinstance(error, ReadOnly):
-            message = f"{name} has changed nothing: {error}, as it is a class attribute, or a key of a dict or set"
+            reason = "it is a class attribute, or a key of a dict or set, or was kept from an earlier call"
+            message = f"{name} has changed nothing: {error}, as {reason}"
         elif isinstance(error, Unserializable):
             message = shorten(f"{name} has changed nothing, as its outcome can't be stored: {error}")
         else:

@@ -10,12 +10,13 @@ from collections.abc import Callable
 from typing import Any
 
 from geraft.app import LogTime
+from geraft.common.no_ops import do_nothing
 from geraft.objects.context import Context
 from geraft.objects.methods import LINK
 from geraft.objects.outcomes.draft import Draft
 from geraft.objects.outcomes.entries import CALL, DELETE, SET
 from geraft.objects.outcomes.opened import OpenedValues, running, working_copy_of
-from geraft.objects.outcomes.sealed import MUTATORS, SCALARS, apply_change, sealed_copy
+from geraft.objects.outcomes.sealed import MUTATORS, SCALARS, apply_change, refuse_change, sealed_copy, set_class
 from geraft.objects.outcomes.shape import OWN_SNAPSHOT, Shape, structure_mark
 from geraft.objects.replicated import attributes_of
 from geraft.objects.snapshots import own_snapshot_of
@@ -59,8 +60,12 @@ class WorkingCopy(ABC):
     def _begin(self) -> None: ...
 
     @abstractmethod
-    def watch(self, run: Run, *, opens_all: bool) -> Any:
-        """Call `run` with the view, add its changes, and return its result. If it raises, nothing has changed."""
+    def watch(self, run: Callable[[], Any], *, opens_all: bool) -> Any:
+        """Call `run`, add its changes, and return its result. If it raises, nothing has changed."""
+
+    def call(self, run: Run) -> Any:
+        """Within watch(): pass `run` the `self` for one call of a user's method, and return its result."""
+        return run(self.view)
 
     @abstractmethod
     def undo(self, count: int) -> None:
@@ -77,7 +82,12 @@ class AttributeCopy(WorkingCopy):
     def __init__(self, live: LiveObject) -> None:
         super().__init__(live)
         self._attributes = {name: working_copy_of(one) for name, one in attributes_of(live.state).items()}
-        self.view = _view_class(live.kind)._geraft_new_self(self._attributes, self.context)
+        self._kind = _view_class(live.kind)
+        self._ended_kind = _subclass(
+            self._kind, __setattr__=refuse_change, __delattr__=refuse_change, __del__=do_nothing
+        )
+        """The class of a `self` after its call, when no outcome would get its changes."""
+        self.view = self._kind._geraft_new_self(self._attributes, self.context)
 
     def _begin(self) -> None:
         live, stored = self._live, self._stored
@@ -124,14 +134,21 @@ class AttributeCopy(WorkingCopy):
             del self._attributes[name]
         self._attributes.update({name: working_copy_of(value) for name, value in copies.items()})
 
-    def watch(self, run: Run, *, opens_all: bool) -> Any:
-        view, count = type(self.view)._geraft_new_self(self._attributes, self.context), len(self.changes)
+    def call(self, run: Run) -> Any:
+        view = self._kind._geraft_new_self(self._attributes, self.context)
+        try:
+            return run(view)
+        finally:
+            set_class(view, self._ended_kind)
+
+    def watch(self, run: Callable[[], Any], *, opens_all: bool) -> Any:
+        view, count = self.view, len(self.changes)
         opened = OpenedValues(attributes_of(view), opens_all=opens_all)
         end_recording = self._live.kind._geraft_record(view)
         raised = None
         try:
             with opened:
-                result = run(view)
+                result = run()
         except BaseException as error:
             raised = error
         if opened.refused and not raised_by_signal_handler(raised):
@@ -198,8 +215,11 @@ def _view_class(kind: Any) -> Any:
             constants[name] = sealed_copy(value)
         return constants[name]
 
-    members = {"__getattribute__": get, "__class__": kind, "__slots__": (), LINK: None}
-    return type(kind)(kind.__name__, (kind,), members | {"__module__": kind.__module__})
+    return _subclass(kind, __getattribute__=get, __class__=kind)
+
+
+def _subclass(kind: Any, **members: Any) -> Any:
+    return type(kind)(kind.__name__, (kind,), members | {"__module__": kind.__module__, "__slots__": (), LINK: None})
 
 
 class OwnFormatCopy(WorkingCopy):
@@ -216,9 +236,9 @@ class OwnFormatCopy(WorkingCopy):
             self.changes += [pack([DELETE, [], name, None]) for name in self._stored]
             self.changes.append(pack([SET, [], OWN_SNAPSHOT, self._snapshot]))
 
-    def watch(self, run: Run, *, opens_all: bool) -> Any:
+    def watch(self, run: Callable[[], Any], *, opens_all: bool) -> Any:
         try:
-            result = run(self.view)
+            result = run()
             snapshot = own_snapshot_of(self.view)
         except BaseException:
             self._restore()
