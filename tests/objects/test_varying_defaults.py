@@ -12,12 +12,13 @@ from time import time
 from typing import Any
 from uuid import uuid4
 
+import msgpack
 import pytest
 from restarts import Machine
 
 import geraft
 from geraft.errors import ClassEdited, Refused
-from geraft.objects import registry
+from geraft.objects import extension, registry
 from geraft.objects.added_fields import check_added_fields, why_field_is_missing
 from geraft.objects.values import Undecoded, VaryingDefault, pack, unpack
 from geraft.structures import Structures
@@ -102,6 +103,23 @@ def test_later_edit_of_the_default_leaves_the_stored_values_unchanged(tmp_path: 
     user_class(default=5000)
     with machine.open(kind) as store:
         assert read(store).token == 100
+
+
+def test_default_is_stored_for_each_late_write_of_the_earlier_class(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(extension, "DEFAULTS_SECONDS", 0.05)
+    machine = Machine(tmp_path)
+    earlier = Undecoded(*msgpack.unpackb(pack(user_class()("ann"))))
+    user_class(default=100)
+    with machine.open(Structures) as store:
+        for key in "abc":
+            store.dict("users").set(key, earlier)
+        index = store.node.read_index()
+        wait_until("a snapshot", lambda: store.node.status().snapshot_index >= index)
+    user_class(default=5000)
+    with machine.open(Structures) as store:
+        assert [user.token for user in store.dict("users").values()] == [100] * 3
 
 
 @pytest.mark.parametrize("kind", [Users, Structures])
