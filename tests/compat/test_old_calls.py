@@ -33,6 +33,8 @@ with geraft.open(directory + "/n1", Shop, id="n1", members=dict(n1=address), tim
     for step in steps:
         if step == "snapshot":
             opened.node.take_snapshot()
+        elif step == "built-in":
+            shop.dict("prices")["tea"] = 1
         elif step == "join":
             with geraft.open(directory + "/n2", Shop, id="n2", join=[address], listen=steps[-1]) as joined:
                 joined.wait_until_applied(opened.node.read_index(), 60)
@@ -230,6 +232,18 @@ def test_attribute_that_an_old_snapshot_lacks_is_added_only_after_the_upgrade(
     assert site.run("rice", "snapshot") == "tea rice"
     site.edit(base=base, attributes="self.ITEMS, self.added = [], []")
     assert site.run("salt") == "tea rice salt"
+
+
+def test_class_without_commands_may_have_gained_an_attribute(site: Site, release_080: Path) -> None:
+    def write_class(attributes: str) -> None:
+        site.edit(base="Structures", attributes=attributes, items="getattr(self, 'ITEMS', ['none'])")
+        path = site.directory / "shop.py"
+        path.write_text(path.read_text().replace("@geraft.command", ""))
+
+    write_class("")
+    assert site.run_release(release_080, "built-in", "snapshot") == "none"
+    write_class("self.ITEMS = ['tea']")
+    assert site.run() == "tea"
 
 
 STOCK = """

@@ -55,13 +55,13 @@ def _decode(encoded: bytes) -> dict[str, Any]:
 
 
 def load_with_variables(
-    make: Callable[[], Any], class_name: str, snapshot: bytes, variables: list[Variable], *, is_unedited: bool
+    make: Callable[[], Any], class_name: str, snapshot: bytes, variables: list[Variable], *, may_lack: bool
 ) -> Any:
     """Like load(), and give each variable to the attribute of its name. Raises ConfigError if that would lose one.
 
     If the name is taken, by a stored attribute or by an earlier variable, an underscore is appended to it.
 
-    Raises ClassEdited if an old snapshot lacks something that __init__ sets, unless is_unedited. The old entries would
+    Raises ClassEdited if an old snapshot lacks something that __init__ sets, unless may_lack. The old entries would
     change it, and feature level 8 would take each node's own value as stored. A rename would go unnoticed.
     """
     state, unset = make(), object()
@@ -94,11 +94,12 @@ def load_with_variables(
     added += [
         f"the structure {name!r}" for name, one in structures.items() if state._geraft_structures().get(name) is one
     ]
-    if added and state.context.outcomes is None and not is_unedited:
+    if added and state.context.outcomes is None and not may_lack:
         raise ClassEdited(
             f"the snapshot is from geraft 0.8.0 or earlier, and lacks {added[0]}, which __init__ sets. Nothing is"
-            " lost: restore and start all nodes with the __init__ of that time, and edit it afterwards. See"
-            " docs/operations/upgrades.md"
+            " lost. If it replaces a global variable or class attribute, that release has not stored the value: run it"
+            " again, let a command copy the variable to the attribute, and repeat the snapshots. Otherwise leave it out"
+            " of __init__ until all nodes have run this release. See docs/operations/upgrades.md"
         )
     return state
 
