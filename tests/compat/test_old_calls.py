@@ -234,7 +234,7 @@ def test_attribute_that_an_old_snapshot_lacks_is_added_only_after_the_upgrade(
     assert site.run("salt") == "tea rice salt"
 
 
-def test_class_without_commands_may_have_gained_an_attribute(site: Site, release_080: Path) -> None:
+def test_class_without_commands_needs_a_snapshot_with_its_attributes_too(site: Site, release_080: Path) -> None:
     def write_class(attributes: str) -> None:
         site.edit(base="Structures", attributes=attributes, items="getattr(self, 'ITEMS', ['none'])")
         path = site.directory / "shop.py"
@@ -243,6 +243,8 @@ def test_class_without_commands_may_have_gained_an_attribute(site: Site, release
     write_class("")
     assert site.run_release(release_080, "built-in", "snapshot") == "none"
     write_class("self.ITEMS = ['tea']")
+    assert "Otherwise run `geraft snapshot`" in site.refusal()
+    site.run_release(release_080, "built-in", "snapshot")
     assert site.run() == "tea"
 
 

@@ -97,9 +97,9 @@ def load_with_variables(
     if added and state.context.outcomes is None and not may_lack:
         raise ClassEdited(
             f"the snapshot is from geraft 0.8.0 or earlier, and lacks {added[0]}, which __init__ sets. Nothing is"
-            " lost. If it replaces a global variable or class attribute, that release has not stored the value: run it"
-            " again, let a command copy the variable to the attribute, and repeat the snapshots. Otherwise leave it out"
-            " of __init__ until all nodes have run this release. See docs/operations/upgrades.md"
+            " lost. If you have just added it, leave it out until all nodes have run this release. Otherwise run"
+            " `geraft snapshot` under the old release. If it replaces a global variable or class attribute, first let a"
+            " command copy that variable to it. See docs/operations/upgrades.md"
         )
     return state
 
