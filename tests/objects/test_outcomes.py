@@ -343,6 +343,45 @@ def test_own_setattr_gets_only_the_assignments_of_the_user(base: Any) -> None:
     assert pair.values(lambda self: self.audit) == ["cents"]
 
 
+def test_setattr_of_each_base_runs() -> None:
+    class Base(geraft.ReplicatedObject):
+        def __setattr__(self, name: str, value: Any) -> None:
+            super().__setattr__(name, value)
+
+    class Checked(Base):
+        def __setattr__(self, name: str, value: Any) -> None:
+            refuse() if value < 0 else super().__setattr__(name, value)
+
+    with pytest.raises(Refused):
+        Pair(type("Both", (type("Plain", (Base,), {}), Checked), {})).command(lambda self: setattr(self, "cents", -1))
+
+
+def test_setattr_from_a_class_decorator_does_not_get_the_attributes_of_a_new_self() -> None:
+    pair = Pair(cents=0)
+    pair.leader.kind.__setattr__ = lambda self, name, value: object.__setattr__(self, name, copy.copy(value))
+    pair.command(lambda self: setattr(self, "cents", 1))
+    assert pair.values(lambda self: self.cents) == 1
+
+
+def test_command_that_replaces_the_dict_of_self_fails() -> None:
+    pair = Pair(cents=0)
+    with pytest.raises(CommandFailed, match="it replaces self"):
+        pair.command(lambda self: [setattr(self, "cents", 1), setattr(self, "__dict__", {"cents": 2})])
+    assert pair.values(lambda self: self.cents) == 0
+
+
+def test_node_that_was_upgraded_with_an_earlier_class_stores_an_added_attribute() -> None:
+    pair = Pair(limits=[5])
+    pair.leader, earlier = ObjectApp(pair.leader.kind), ObjectApp(Pair().leader.kind)
+    for app in (pair.leader, earlier):
+        app.feature_level_raised(7)
+        app.feature_level_raised(FEATURE_LEVEL)
+    pair.follower.restore(earlier.snapshot())
+    pair.command(lambda self: self.limits.append(6))
+    pair.follower.restore(pair.follower.snapshot())
+    assert pair.query(lambda self: self.limits) == [5, 6]
+
+
 def test_cache_of_a_method_does_not_grow_with_the_calls() -> None:
     cached = cache(lambda self: 7)
 

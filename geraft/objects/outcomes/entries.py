@@ -15,9 +15,9 @@ from zlib import crc32
 from geraft.objects.outcomes.shape import Shape
 from geraft.objects.values import pack, unpack
 
-SET, DELETE, CLEAR, SPLICE, UPDATE = range(5)
+SET, DELETE, CLEAR, SPLICE, UPDATE = 0, 1, 2, 3, 7
 """The operations on attributes (sealed.py). The path leads to a container or dataclass; it is empty for the object."""
-CALL, REPLACE, CREATE = range(5, 8)
+ON_STRUCTURES = CALL, REPLACE, CREATE = 4, 5, 6
 """The operations on structures (structures/base/recording.py)."""
 
 OUTCOME = b"\xc1oc"

@@ -17,6 +17,7 @@ from geraft.objects.context import TIME
 from geraft.objects.methods import Method
 from geraft.objects.outcomes.entries import HEAD_BYTES, Outcome, owner_code, pack_outcome, pack_shape
 from geraft.objects.outcomes.sealed import ReadOnly
+from geraft.objects.outcomes.shape import Shape
 from geraft.objects.state_machine.failures import describe_failure, shorten
 from geraft.objects.state_machine.live_object import LiveObject
 from geraft.objects.state_machine.method_table import MethodTable
@@ -83,10 +84,12 @@ class Runner:
         assert applied is not None
         kept, self._kept = self._kept, None
         self._room_bytes = plan.bytes_max - RESERVE_BYTES
-        self._logged_count, self._shape = 0, applied.shape
+        copy = kept[2] if kept and kept[:2] == (plan.term, applied.count) else None
+        # A new copy logs its shape, as each node has derived the first one from its own class (LiveObject._convert).
+        self._logged_count, self._shape = 0, applied.shape if copy else Shape()
         until = perf_counter() + plan.seconds_max
         try:
-            self._begin(plan, kept[2] if kept and kept[:2] == (plan.term, applied.count) else None)
+            self._begin(plan, copy)
         except _Failure as failure:
             calls = [one if len(one + failure.answer) <= self._room_bytes else b"" for one in requests[:1]]
             head = self._owner, applied.count, plan.index, applied.deadline

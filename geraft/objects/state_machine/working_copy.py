@@ -14,14 +14,14 @@ from geraft.common.no_ops import do_nothing
 from geraft.objects.context import Context
 from geraft.objects.methods import LINK
 from geraft.objects.outcomes.draft import Draft
-from geraft.objects.outcomes.entries import CALL, DELETE, SET
+from geraft.objects.outcomes.entries import DELETE, ON_STRUCTURES, SET
 from geraft.objects.outcomes.opened import OpenedValues, running, working_copy_of
 from geraft.objects.outcomes.sealed import MUTATORS, SCALARS, apply_change, refuse_change, sealed_copy, set_class
 from geraft.objects.outcomes.shape import OWN_SNAPSHOT, Shape, structure_mark
 from geraft.objects.replicated import attributes_of
 from geraft.objects.snapshots import own_snapshot_of
 from geraft.objects.state_machine.live_object import LiveObject
-from geraft.objects.values import pack, pack_new, unpack
+from geraft.objects.values import Unserializable, pack, pack_new, unpack
 from geraft.threads.signal_handlers import raised_by_signal_handler
 
 Run = Callable[[Any], Any]
@@ -117,7 +117,7 @@ class AttributeCopy(WorkingCopy):
         if context.time != live.context.time:
             live.built_in_time_passed(self.view)
         for position, change in enumerate(map(unpack, self.changes)):
-            if change[0] >= CALL:
+            if change[0] in ON_STRUCTURES:
                 context.index = self._indexes.get(position, self._first_index)
                 self.view._geraft_apply(change)
         context.index = index
@@ -137,9 +137,12 @@ class AttributeCopy(WorkingCopy):
     def call(self, run: Run) -> Any:
         view = self._kind._geraft_new_self(self._attributes, self.context)
         try:
-            return run(view)
+            result = run(view)
         finally:
             set_class(view, self._ended_kind)
+        if object.__getattribute__(view, "__dict__") is not self._attributes:
+            raise Unserializable("it replaces self.__dict__: assign the attributes, or use vars(self).update()")
+        return result
 
     def watch(self, run: Callable[[], Any], *, opens_all: bool) -> Any:
         view, count = self.view, len(self.changes)
@@ -190,7 +193,7 @@ class AttributeCopy(WorkingCopy):
 def _attribute_of(change: list[Any]) -> str:
     """Return the attribute that a change is about; "" for a structure."""
     operation, path, key, _ = change
-    name: str = "" if operation >= CALL else path[0] if path else key
+    name: str = "" if operation in ON_STRUCTURES else path[0] if path else key
     return name
 
 
