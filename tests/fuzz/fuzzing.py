@@ -71,7 +71,6 @@ from geraft.sql.statements import pack_statements, read_results
 from geraft.storage import SqliteStorage
 from geraft.storage.base import Identity, RaftStorage
 from geraft.storage.file import FileStorage
-from geraft.testing import scenarios
 from geraft.testing.objects import Calls
 from geraft.testing.objects import record as record_calls
 from geraft.threads.waiters import finish
@@ -94,6 +93,9 @@ from geraft.transport.serving.authorization import Authorizer
 from geraft.transport.serving.limits import ConcurrencyLimit, ServerLimits
 from geraft.transport.serving.port import FrameRouter
 from geraft.words import in_words
+
+sys.path.append(str(Path(__file__).parent.parent / "helpers"))  # for a run without pytest
+from scenario_runner import ScenarioError, replay
 
 HERE = Path(__file__).resolve().parent
 CORPUS = HERE / "corpus"
@@ -571,7 +573,7 @@ def replay_scenario(data: bytes) -> None:
     forged leader are exempt, as leaders are trusted."""
     story = data[:600].decode("utf-8", errors="replace")
     if "forge" not in story:
-        scenarios.replay(story)
+        replay(story)
 
 
 def scenario_examples() -> list[bytes]:
@@ -686,7 +688,7 @@ TARGETS = {
         Target("page_command", apply_page_command, (Refused, ReadFailed), page_commands, slow=True, in_tree=False),
         Target("page_snapshot", read_page_snapshot, (StorageError,), page_snapshots, in_tree=False),
         Target("object_snapshot", restore_object, (StorageError, ClassEdited), object_snapshots, in_tree=False),
-        Target("scenario", replay_scenario, (scenarios.ScenarioError,), scenario_examples, slow=True, in_tree=False),
+        Target("scenario", replay_scenario, (ScenarioError,), scenario_examples, slow=True, in_tree=False),
         Target("snapshot_file", snapshot_file, (StorageError,), snapshot_examples, slow=True),
         Target("file_store", file_store, (StorageError,), file_store_examples, slow=True),
         Target("sqlite_store", sqlite_store, (StorageError,), sqlite_examples, slow=True, in_tree=False),
