@@ -34,6 +34,8 @@ default_hash    the state hash of a class that defines none
 zones           the encoding of times with a named zone
 lazy_types      finds a registered type behind a lazy import
 added_fields    finds stored dataclasses that lack a field without a fixed default
+defaults        Defaults: the values that a node gives to the added fields of stored dataclasses
+defaults_keeper DefaultsKeeper: stores these values beside the log, and in it
 omitted         log entries that an operator excludes on all nodes, as no node can apply them
 factory         creates the app for a node, and the object for a caller
 snapshots       serialisation of the object's state

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from geraft.objects.context import Context
+from geraft.objects.defaults import Defaults
 from geraft.objects.name_guard import NameGuard
 from geraft.objects.state_machine.dispatcher import Dispatcher
 from geraft.objects.state_machine.runner import RunPlan
@@ -16,6 +17,7 @@ class AppView(Protocol):
     owner: int
     initial_names: frozenset[str]
     name_guard: NameGuard
+    defaults: Defaults
     has_user_code: bool
     has_own_deadline: bool
     has_converted: bool
@@ -28,6 +30,9 @@ class AppView(Protocol):
 
     @property
     def context(self) -> Context: ...
+
+    @property
+    def awaits_defaults(self) -> bool: ...
 
     def run_calls(self, plan: RunPlan, requests: list[bytes]) -> list[bytes]: ...
 

@@ -32,8 +32,6 @@ by_kind: dict[type, Registered] = {}
 by_name: dict[str, Registered] = {}
 used_names: set[str] = set()
 """The names of the types of which this process has encoded or decoded a value. Each stored value is among these."""
-completed: Counter[type] = Counter()
-"""For each dataclass, how often this process has given a default to a field that an encoded value lacks."""
 with_factories: dict[str, Registered] = {}
 """The dataclasses in by_name that have a default_factory which may give differing values."""
 observers: WeakSet[Any] = WeakSet()

@@ -172,8 +172,7 @@ class NodeRuntime:
         hub.call(self._assemble, state, snapshot, timeout_seconds=start.left())
         parts.snapshot_manager.start(self._threads)
         parts.readers.start(self._threads)
-        start_extension = partial(parts.start_extension, life.call_later)
-        if last_index := parts.applier.run(start_extension, start.left(), start.too_long("starting the app")):
+        if last_index := parts.applier.run(parts.start_extension, start.left(), start.too_long("starting the app")):
             replay_log(life, start, last_index)
         writer.run(parts.app_check.record, start.left(), start.too_long("recording the name of the app"))
         hub.call(parts.commit_record.save_applied, parts.raft, parts.identity, timeout_seconds=start.left())

@@ -24,6 +24,7 @@ ownership.py       keeps a store usable for its owner while root or another user
 store_lock.py      lock files and claims: one process per store
 identity_file.py   a copy of a store's identity, for other processes
 app_record.py      the name of the app that runs on a log
+defaults_record.py  the defaults that the node has given to added fields
 lease_file.py      the node's read lease, for other processes
 newcomer_mark.py   the file that marks a store whose node is not a full member yet
 set_aside.py       keeps an outdated store, or the files of another log, in a subdirectory

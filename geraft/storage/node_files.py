@@ -15,6 +15,7 @@ STORE_SUFFIXES = (
     ".lock",
     ".identity",
     ".app",
+    ".defaults",
     ".joining",
     ".learner",
     ".deferred",

@@ -33,6 +33,7 @@ LOG_SUFFIXES = (
     "-journal",
     ".identity",
     ".app",
+    ".defaults",
     ".joining",
     ".learner",
     ".deferred",

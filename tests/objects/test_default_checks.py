@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import heapq
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -133,36 +131,11 @@ def hash_of(kind: Any, **attributes: Any) -> bytes | None:
     return hash_attributes(state)
 
 
-def test_new_field_counts_once_it_is_used() -> None:
-    def define(is_new: bool) -> tuple[Any, Any]:
-        @geraft.register_type(name="hashed account")
-        @dataclass
-        class Account:
-            cents: int
-            if is_new:
-                note: str = ""
-                tags: list[str] = field(default_factory=list)
-                counts: Counter[str] = field(default_factory=Counter)
-
-        class Bank(geraft.ReplicatedObject):
-            def __init__(self) -> None:
-                self.accounts: Any = {}
-
-        return Bank, Account
-
-    bank, account = define(False)
-    before = hash_of(bank, accounts={"ann": (account(5), {1, 9})})
-    bank, account = define(True)
-    assert hash_of(bank, accounts={"ann": (account(5), {9, 1})}) == before
-    others = [
-        hash_of(bank, accounts={"ann": (account(5), {1, 9})}, visits=1),
-        hash_of(bank, accounts={"ann": (account(6), {1, 9})}),
-        hash_of(bank, accounts={"ann": (account(5, "x"), {1, 9})}),
-        hash_of(bank, accounts={"ann": (account(5, "", ["x"]), {1, 9})}),
-        hash_of(bank, accounts={"ann": (account(5), {1, 2**70})}),
-    ]
-    assert len({before, None, *others}) == 7
-    assert hash_of(bank, accounts=object()) is None
+def test_hash_covers_all_parts_of_the_values() -> None:
+    assert hash_of(Bank, cents={"ann": (5, {1, 9})}) == hash_of(Bank, cents={"ann": (5, {9, 1})})
+    others = [(5, {1, 9}), (6, {1, 9}), (5, {1, 2**70}), [5, {1, 9}]]
+    assert len({None, *(hash_of(Bank, cents={"ann": one}) for one in others)}) == 5
+    assert hash_of(Bank, cents=object()) is None
 
 
 def test_attribute_counts_only_once_the_log_has_it() -> None:

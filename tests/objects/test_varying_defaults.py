@@ -12,17 +12,15 @@ from time import time
 from typing import Any
 from uuid import uuid4
 
-import msgpack
 import pytest
 from restarts import Machine
 
 import geraft
 from geraft.errors import ClassEdited, Refused
-from geraft.objects import extension, registry
+from geraft.objects import registry
 from geraft.objects.added_fields import check_added_fields, why_field_is_missing
 from geraft.objects.values import Undecoded, VaryingDefault, pack, unpack
 from geraft.structures import Structures
-from geraft.testing.cluster import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -87,39 +85,6 @@ def test_start_is_refused_until_the_stored_values_have_the_field(tmp_path: Path,
     user_class(default_factory=uuid4)
     with machine.open(kind) as store:
         assert read(store).token == token
-
-
-@pytest.mark.parametrize("kind", [Users, Structures])
-@pytest.mark.parametrize("place", ["log", "snapshot"])
-def test_later_edit_of_the_default_leaves_the_stored_values_unchanged(tmp_path: Path, kind: type, place: str) -> None:
-    machine = Machine(tmp_path)
-    with machine.open(kind) as store:
-        write(store, user_class()("ann"))
-        before = store.node.take_snapshot() if place == "snapshot" else 0
-    user_class(default=100)
-    with machine.open(kind) as store:
-        assert read(store).token == 100
-        wait_until("a snapshot", lambda: store.node.status().snapshot_index > before)
-    user_class(default=5000)
-    with machine.open(kind) as store:
-        assert read(store).token == 100
-
-
-def test_default_is_stored_for_each_late_write_of_the_earlier_class(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(extension, "DEFAULTS_SECONDS", 0.05)
-    machine = Machine(tmp_path)
-    earlier = Undecoded(*msgpack.unpackb(pack(user_class()("ann"))))
-    user_class(default=100)
-    with machine.open(Structures) as store:
-        for key in "abc":
-            store.dict("users").set(key, earlier)
-        index = store.node.read_index()
-        wait_until("a snapshot", lambda: store.node.status().snapshot_index >= index)
-    user_class(default=5000)
-    with machine.open(Structures) as store:
-        assert [user.token for user in store.dict("users").values()] == [100] * 3
 
 
 @pytest.mark.parametrize("kind", [Users, Structures])

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from runtime_parts import FOREVER_SECONDS, QUICK, wait_until
+from runtime_parts import QUICK, wait_until
 
 from geraft import RaftApp, RaftNode, ReplicatedObject, SimpleRaftApp, SqliteStorage, command, to_raft_app
 from geraft.errors import ConfigError
@@ -300,19 +300,3 @@ def test_repair_replaces_the_state_without_a_second_start(tmp_path: Path) -> Non
         moments = ("before_restore", "restore", "on_start", "process_write", "on_abandon")
         seen = [name for name in app.calls if name in moments]
     assert seen[:6] == ["before_restore", "restore", "on_start", "process_write", "restore", "process_write"]
-
-
-def test_delayed_call_waits_for_the_start_and_ends_with_the_node(tmp_path: Path) -> None:
-    members = {"n1": free_addresses(1)[0]}
-    app = Recorded(write_without_last_snapshot(tmp_path, members))
-    node = node_of(app, tmp_path, members)
-    ran_in: list[bool] = []
-
-    def ask() -> None:
-        app.node.call_later(0.001, lambda: ran_in.append(node.running))
-        app.node.call_later(FOREVER_SECONDS, lambda: None)
-
-    app.before["process_write"] = ask
-    with node:
-        assert wait_until(lambda: ran_in) == [True]
-    assert all(greenlet.dead for greenlet in node._runtime.life.greenlets)

@@ -152,7 +152,7 @@ MUTATIONS = {
         Turns._append, "self._loop.feature_level)", "turn.level)", "wrong answer", "rising_level", 0
     ),
     "caller may write an outcome": Mutation(
-        ObjectExtension.before_append, "call.message.startswith(OUTCOME)", "False", "forged outcome", "faults", 1
+        ObjectExtension.before_append, "self._is_forged(call.message)", "False", "forged outcome", "faults", 1
     ),
     "reached deadline causes no turn": Mutation(
         Turns._wants_turn, " or self._app.is_deadline_reached()", "", "no turn begins", "lost_deadline_turn", 0

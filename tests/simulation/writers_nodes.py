@@ -37,7 +37,7 @@ EMPTY_PAGES = (EMPTY_PAGE,) * PAGE_COUNT
 class MemoryStore(SimpleRaftApp):
     """The page store of the only database, and the structures beside it. A crash loses its content."""
 
-    has_data_files = has_user_code = has_converted = False
+    has_data_files = has_user_code = has_converted = awaits_defaults = False
     kind, default_hash = Structures, None
 
     def __init__(self) -> None:
@@ -47,6 +47,7 @@ class MemoryStore(SimpleRaftApp):
             empty.is_locked,
             empty.prepare_snapshot,
         )
+        self.defaults, self.owner = empty.defaults, empty.owner
         self.context = SimpleNamespace(feature_level=1, rules=RULES[1], elapsed_seconds=0.0, generation=0)
         self.databases: dict[str, DatabaseState] = {}
         self.stores = {NAME: self}

@@ -25,6 +25,8 @@ OUTCOME = b"\xc1oc"
 _HEAD = struct.Struct(">3sIQQdIII")
 HEAD_BYTES = _HEAD.size
 SKIPPED_MAX = 1000
+DEFAULTS = 2**64 - 1
+"""The number of an entry that any node may write. In place of changes, it has the defaults of added fields."""
 
 
 class Outcome(NamedTuple):
@@ -78,6 +80,15 @@ def call_in(command: bytes) -> bytes:
     return read_outcome(command).call if is_outcome(command) else command
 
 
+def pack_defaults(owner: int, defaults: dict[str, bytes]) -> bytes:
+    return pack_outcome(Outcome(owner, DEFAULTS, 0, None, b"", b"", b"", pack(defaults)))
+
+
+def has_defaults(command: bytes, owner: int) -> bool:
+    """Return whether the command has the header of pack_defaults()."""
+    return command.startswith(OUTCOME) and command.startswith(pack_defaults(owner, {})[:HEAD_BYTES])
+
+
 def pack_shape(shape: Shape) -> bytes:
     return pack(shape.encode())
 
@@ -91,18 +102,20 @@ class AppliedOutcomes:
     """What a state records about the outcomes that it includes. It depends on the log alone, and snapshots have it.
 
     skipped: the indexes of the last entries whose outcomes had a wrong number, for feeds.
+    defaults: the encoded defaults of added fields, by "type.field". The dict is replaced, and never changed.
     """
 
     shape: Shape
     count: int = 0
     deadline: float | None = None
     skipped: list[int] = field(default_factory=list)
+    defaults: dict[str, bytes] = field(default_factory=dict)
 
     def note_skipped(self, index: int) -> None:
         self.skipped = [*self.skipped[1 - SKIPPED_MAX :], index]
 
     def encode(self) -> list[Any]:
-        return [self.shape.encode(), self.count, self.deadline, self.skipped]
+        return [self.shape.encode(), self.count, self.deadline, self.skipped, self.defaults]
 
     @classmethod
     def decode(cls, encoded: list[Any]) -> AppliedOutcomes:

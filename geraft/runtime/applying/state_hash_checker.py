@@ -241,7 +241,7 @@ class StateHashChecker:
         began = thread_time()
         hash = self._default_hash()
         self.seconds = thread_time() - began
-        return None if hash is None else StateHash(index, hash, True)
+        return None if hash is None else StateHash(index, hash, True, self._schema_checksums())
 
     def _compute_in_background(
         self, make: Callable[[], bytes], index: int, full: bool, rules: Rules, replacements: int

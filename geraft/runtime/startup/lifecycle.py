@@ -284,24 +284,6 @@ class Lifecycle:
             raise self.ended()
         hub.post(run, *args)
 
-    def call_later(self, seconds: float, run: Callable[[], None]) -> None:
-        """Run a function on the hub after this time, and not before the node runs. Does nothing if it ends first."""
-
-        def wait_and_run() -> None:
-            gevent.sleep(seconds)
-            while self.phase is Phase.STARTING:
-                gevent.sleep(seconds)
-            run()
-
-        def spawn() -> None:
-            if self.offline is None:
-                alive = [greenlet for greenlet in self.greenlets if not greenlet.dead]
-                self.greenlets = [*alive, gevent.spawn(wait_and_run)]
-
-        if (hub := self.hub) is not None:
-            with suppress(NodeStopped):
-                hub.post(spawn)
-
     def ended(self) -> NodeStopped:
         """Return the error for calls that arrive before the node has started or after it has ended."""
         because = f": {self.cause}" if self.cause is not None else ""

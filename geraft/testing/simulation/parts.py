@@ -459,7 +459,7 @@ class SimulatedParts(NodeComponents):
         )
         handlers = self.driver.handlers
         handlers[Committed] = partial(self._commit, handlers[Committed])
-        self.start_extension(self._server.later)
+        self.start_extension()
         self.applier_events.server = self._server
         self.applier_events.on_installed = self._installed
         if not self._world.read_leases:
