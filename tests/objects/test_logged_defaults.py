@@ -173,18 +173,33 @@ def test_rule_52_unlogged_default_is_not_passed_on(tmp_path: Path, cut_off: pyte
         assert replicated is Structures or store.charge() == 19
 
 
-def test_rule_52_snapshot_of_the_earlier_class_has_the_default(tmp_path: Path) -> None:
+def test_rule_52_snapshot_of_the_earlier_class_has_the_default(tmp_path: Path, cut_off: pytest.MonkeyPatch) -> None:
     machine = Machine(tmp_path)
     store_order(machine, "structure")
-    deploy(19)
     with machine.open(Structures) as store:
-        wait_until_logged()
-    deploy()
-    with machine.open(Structures) as store:
+        store.node.apply(pack_defaults(STARTED[-1].owner, {f"{NAME}.tax": pack(19)}))
         store.node.take_snapshot()
     forget(machine)
     deploy(7)
     with machine.open(Structures) as store:
+        assert tax_in(store) == 19
+
+
+def test_rule_52_command_and_undo_use_the_given_default(tmp_path: Path, cut_off: pytest.MonkeyPatch) -> None:
+    machine, late = Machine(tmp_path), earlier("bob")
+    store_order(machine, "attribute", "snapshot")
+    deploy(19)
+    with machine.open(Shop) as store:
+        assert tax_in(store) == 19
+    deploy(7)
+    with machine.open(Shop) as store:
+        assert tax_in(store) == 19
+        app = STARTED[-1]
+        with app._live.lock:
+            app._undo.roll_back()
+        assert tax_in(store) == 19
+        cut_off.undo()
+        store.put(late)
         assert tax_in(store) == 19
 
 
