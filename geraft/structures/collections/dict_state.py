@@ -10,7 +10,7 @@ from typing import Any
 from geraft.errors import Refused
 from geraft.objects.bounded import EQUAL_HASHES_MAX, check_keys
 from geraft.objects.methods import command, query
-from geraft.objects.values import pack, unpack
+from geraft.objects.values import has_dataclass, pack, unpack
 from geraft.structures.base.copies import IMMUTABLE
 from geraft.structures.base.pages import StructurePage, make_page
 from geraft.structures.base.state import (
@@ -92,6 +92,10 @@ class DictState(Collection):
     def restored(self) -> None:
         for name in ("changes", "changes_count", "watch"):  # attributes in snapshots of 0.1.0 and before
             vars(self).pop(name, None)
+        for key in filter(has_dataclass, self.expiring):  # its class may have gained a field
+            if (deadline := self.deadlines.pop(self.expiring[key], None)) is not None:
+                self.expiring[key] = what = pack(key)
+                self.deadlines[what] = deadline
 
     def record_changes_in(self, changes: KeyChanges | None) -> None:
         self._changes = changes

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterator, MutableMapping, Set
 from typing import Any, Self, TypeVar
 
 from sortedcontainers import SortedList
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.objects.values import pack, unpack
+from geraft.objects.registry import by_kind
+from geraft.objects.values import has_dataclass, pack, parts_of, unpack
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, slice_parts
 from geraft.structures.base.pages import is_last, pack_page
 from geraft.structures.base.state import Collection, StructureState, register_structure
@@ -34,6 +35,8 @@ class SortedSetState(Collection):
         self.scores: dict[Any, Any] = {}
         self._places: dict[Any, SortKey] = {}
         self._order: Any = SortedList()
+        self._is_old = False
+        """Whether the members have the order of the feature levels below 8."""
 
     def fork(self) -> Self:
         fork, order = super().fork(), self._order
@@ -42,9 +45,18 @@ class SortedSetState(Collection):
         return fork
 
     def restored(self) -> None:
-        places = ((member, (score, member_order(member), member)) for member, score in self.scores.items())
+        places = (
+            (member, (score, member_order(member, self._is_old), member)) for member, score in self.scores.items()
+        )
         self._places = type(self.scores)(places)
         self._order = SortedList(self._places.values())
+
+    def sort_again(self, *, is_old: bool) -> None:
+        self._is_old = is_old
+        for score, _, member in [place for place in self._order if has_dataclass(place[2])]:
+            self._order.remove(self._places[member])
+            place = self._places[member] = score, member_order(member, is_old), member
+            self._order.add(place)
 
     def is_empty(self) -> bool:
         return not self.scores
@@ -57,7 +69,7 @@ class SortedSetState(Collection):
             self.seed("scores", member)
             self.seed("_places", member)
         self.item_changes(member)
-        order, earlier = member_order(member), self._places.get(member)
+        order, earlier = member_order(member, self._is_old), self._places.get(member)
         if earlier is not None:
             self._order.remove(earlier)
             if earlier[1] != order:  # such as 7.0 after 7: a dict would keep the first, and `restored` would sort by it
@@ -74,6 +86,13 @@ class SortedSetState(Collection):
 
 class SortedSetCommands(StructureState):
     """Commands and queries of sorted sets."""
+
+    def _geraft_find_sorted(self, name: str) -> SortedSetState | None:
+        """Return the sorted set, with its members in the order of the present feature level."""
+        held = self._find(SortedSetState, name)
+        if held is not None and held._is_old == self.context.rules.outcomes:
+            held.sort_again(is_old=not held._is_old)
+        return held
 
     @command
     def sorted_put(self, name: str, scores: dict[Any, Any]) -> None:
@@ -112,7 +131,7 @@ class SortedSetCommands(StructureState):
     def sorted_pop(self, name: str, last: bool = False) -> list[Any]:
         """Remove the member with the lowest score, or with the highest score if `last` is set. Returns [member,
         score], or [] if the sorted set is empty."""
-        held = self._find(SortedSetState, name)
+        held = self._geraft_find_sorted(name)
         if held is None:
             return []
         score, _, member = held._order[-1 if last else 0]
@@ -134,7 +153,7 @@ class SortedSetCommands(StructureState):
     @query
     def sorted_rank(self, name: str, member: Any) -> tuple[int, int]:
         """Return the zero-based rank of the member (-1 if it is missing), and the number of members."""
-        held = self._find(SortedSetState, name)
+        held = self._geraft_find_sorted(name)
         if held is None:
             return -1, 0
         place = held._places.get(member)
@@ -143,7 +162,7 @@ class SortedSetCommands(StructureState):
     @query
     def sorted_slice(self, name: str, start: int | None, stop: int | None) -> list[tuple[Any, Any]]:
         """Return the (member, score) pairs whose ranks are in the slice from `start` to `stop`."""
-        held = self._find(SortedSetState, name)
+        held = self._geraft_find_sorted(name)
         return [] if held is None else [(member, score) for score, _, member in held._order[start:stop]]
 
     @query
@@ -152,17 +171,17 @@ class SortedSetCommands(StructureState):
 
         after: the last [member, score] of the previous page, or [] for the first page.
         """
-        held = self._find(SortedSetState, name)
+        held = self._geraft_find_sorted(name)
         if held is None:
             return []
-        least = (after[1], member_order(after[0]), after[0]) if after else None
+        least = (after[1], member_order(after[0], held._is_old), after[0]) if after else None
         return pack_page((member, score) for score, _, member in held._order.irange(least, inclusive=(False, True)))
 
     @query
     def sorted_between(self, name: str, low: Any, high: Any, limit: int) -> list[tuple[Any, Any]]:
         """Return at most `limit` members with scores from `low` to `high`, both inclusive. A bound of None means no
         bound."""
-        held = self._find(SortedSetState, name)
+        held = self._geraft_find_sorted(name)
         if held is None:
             return []
         order = held._order
@@ -318,11 +337,25 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         return found[0], found[1]
 
 
-def member_order(member: Any) -> bytes:
-    """Return the sort key of a member: text first, then bytes, then all other types."""
+def member_order(member: Any, is_old: bool) -> bytes:
+    """Return the sort key of a member: text first, then bytes, then all other types.
+
+    Dataclasses come last, in an order that an added field does not change, unless is_old.
+    """
     if type(member) is str:
         return b"0" + member.encode()
-    return b"1" + member if type(member) is bytes else b"2" + pack(member)
+    if type(member) is bytes:
+        return b"1" + member
+    return b"2" + pack(member) if is_old or not has_dataclass(member) else b"3" + pack(_without_schemas(member))
+
+
+def _without_schemas(value: Any) -> Any:
+    if not has_dataclass(value):
+        return [None, value]
+    if (registered := by_kind.get(value.__class__)) is not None:
+        return [registered.name, [_without_schemas(getattr(value, one)) for one in sorted(registered.fields or ())]]
+    parts = map(_without_schemas, parts_of(value))
+    return [isinstance(value, Set), sorted(parts, key=pack) if isinstance(value, Set) else list(parts)]
 
 
 def check_score(score: Any) -> None:

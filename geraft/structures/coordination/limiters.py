@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.objects.values import pack
+from geraft.objects.values import ClassMismatch, Malformed, has_dataclass, pack, unpack
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_seconds
 from geraft.structures.base.state import SECONDS_MAX, Structure, StructureState, check_seconds, register_structure
 from geraft.threads.waiters import Waiter
@@ -24,6 +25,12 @@ class LimiterState(Structure):
 
     def is_empty(self) -> bool:
         return not self.busy
+
+    def restored(self) -> None:
+        for what in list(self.busy):  # the class of a key may have gained a field
+            with suppress(ClassMismatch, Malformed):
+                if has_dataclass(key := unpack(what)) and (new := pack(key)) not in self.busy:
+                    self.busy[new], self.deadlines[new] = self.busy.pop(what), self.deadlines.pop(what)
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
         self.item_changes(what)

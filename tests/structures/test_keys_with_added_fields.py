@@ -1,0 +1,108 @@
+"""A dataclass that is a key of a structure stays the same key, and keeps its order, when its class gains a field."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import make_dataclass
+from random import Random
+from typing import Any
+
+import pytest
+
+import geraft
+from geraft.app import LogTime
+from geraft.objects import registry
+from geraft.objects.app import ObjectApp
+from geraft.objects.calls import pack_call, read_answer, seal_method
+from geraft.objects.values import pack
+from geraft.structures import Structures
+
+NAMES = "key a", "key b"
+
+
+@pytest.fixture(autouse=True)
+def unregister() -> Iterator[None]:
+    yield
+    for name in NAMES:
+        registry.by_name.pop(name, None)
+    registry.decoded_schemas.clear()
+
+
+def deploy(*added: tuple[str, type, Any], name: str = NAMES[0]) -> Any:
+    kind = make_dataclass("Key", [("name", str), *added], frozen=True, module=__name__)
+    return geraft.register_type(name=name)(kind)
+
+
+def encoded(name: str, *arguments: Any) -> bytes:
+    method = Structures._geraft_methods[name]
+    return pack_call(seal_method("Structures", method), method, arguments)
+
+
+def node(snapshot: bytes | None = None, level: int = 8) -> ObjectApp:
+    app = ObjectApp(Structures)
+    app.restore(snapshot)
+    app.feature_level_raised(level)
+    return app
+
+
+def write(app: ObjectApp, name: str, *arguments: Any) -> Any:
+    return read_answer(app.process_write(encoded(name, *arguments), app.context.index + 1))
+
+
+def read(app: ObjectApp, name: str, *arguments: Any) -> Any:
+    return read_answer(app.process_read(encoded(name, *arguments)))
+
+
+def test_rule_52_expiry_removes_its_own_key() -> None:
+    app = node()
+    write(app, "dict_set", "d", deploy()("a"), "temporary", 10)
+    snapshot = app.snapshot()
+    deploy(("tax", int, 19))
+    snapshot = node(snapshot).snapshot()
+    key, app = deploy(("tax", int, 7)), node(snapshot)
+    write(app, "dict_set", "d", key("a", 7), "permanent", 0)
+    app.time_passed(LogTime(elapsed_seconds=11.0), app.context.index + 1)
+    assert read(app, "dict_get_many", "d", [key("a", 19), key("a", 7)]) == {key("a", 7): "permanent"}
+
+
+def test_rule_52_limiter_keeps_the_allowance_of_its_key() -> None:
+    app = node()
+    write(app, "limiter_take", "l", (1, deploy()("a")), 1, 1, 10, 0)
+    snapshot = app.snapshot()
+    key, app = deploy(("tax", int, 19)), node(snapshot)
+    assert write(app, "limiter_take", "l", (1, key("a")), 1, 1, 10, 0) < 0
+    app.time_passed(LogTime(elapsed_seconds=11.0), app.context.index + 1)
+    assert read(app, "names", "", "") == {}
+
+
+def members_of(one: Any, other: Any) -> dict[Any, int]:
+    """Return members with equal scores, each with its number."""
+    keys = [kind("x" * size) for kind in (one, other) for size in (0, 1, 2, 40, 250)]
+    nested = [*keys, *((key, 1) for key in keys), *zip(keys, keys[::-1], strict=True), frozenset(keys[:6]), 5, (1,)]
+    Random(1).shuffle(nested)
+    return {member: number for number, member in enumerate(nested)}
+
+
+def popped(app: ObjectApp, members: dict[Any, int]) -> list[int]:
+    return [members[write(app, "sorted_pop", "z", False)[0]] for _ in members]
+
+
+def test_rule_52_replay_pops_the_same_members() -> None:
+    other, orders = deploy(name=NAMES[1]), []
+    for added in ([], [("a", int, 1)], [("z", str, "long" * 70)]):
+        app, members = node(), members_of(deploy(*added), other)
+        write(app, "sorted_put", "z", dict.fromkeys(members, 1))
+        orders.append(popped(app, members))
+    assert orders[0] == orders[1] == orders[2]
+
+
+def test_order_of_dataclasses_changes_with_the_feature_level() -> None:
+    members = members_of(deploy(), deploy(name=NAMES[1]))
+    old, new = node(level=7), node()
+    for app in (old, new):
+        write(app, "sorted_put", "z", dict.fromkeys(members, 1))
+    by_bytes = [(member, 1) for member in sorted(members, key=pack)]
+    assert read(old, "sorted_slice", "z", None, None) == by_bytes != read(new, "sorted_slice", "z", None, None)
+    assert read(node(old.snapshot(), level=7), "sorted_slice", "z", None, None) == by_bytes
+    old.feature_level_raised(8)
+    assert popped(old, members) == popped(new, members)
