@@ -11,7 +11,15 @@ from functools import wraps
 from typing import Any, Concatenate, Protocol
 
 from geraft.common.no_ops import do_nothing
-from geraft.objects.values import Unserializable, VaryingDefault, class_default, give_default, pack_new, unpack
+from geraft.objects.values import (
+    ClassMismatch,
+    Unserializable,
+    VaryingDefault,
+    class_default,
+    give_default,
+    pack_new,
+    unpack,
+)
 
 
 class Defaults:
@@ -30,25 +38,30 @@ class Defaults:
         """Start with the defaults that earlier processes of the node have given."""
         self.given, self.is_logging = given, False
         self.on_change: Callable[[], None] = do_nothing
-        self._logged: dict[str, bytes] = {}
-        self.follow({})
+        self.follow({}, {})
 
     def give(self, name: str, field: dataclasses.Field[Any]) -> Any:
         """Return a new value for this field of the type `name`. Raises ClassMismatch."""
         key = f"{name}.{field.name}"
-        if key not in self.given:
-            try:
+        try:
+            if key not in self.given:
                 self._change({key: pack_new(class_default(name, field))})
-            except Unserializable as error:
-                raise VaryingDefault(f"stored values lack {key}, and its default can't be stored: {error}") from None
-        return unpack(self.given[key])
+            return unpack(self.given[key])
+        except Unserializable as error:
+            raise VaryingDefault(f"stored values lack {key}, and its default can't be stored: {error}") from None
+        except ClassMismatch as error:
+            if key not in self.given:
+                raise
+            raise VaryingDefault(
+                f"stored values keep the default that {key} had in an earlier deploy, also after a rollback. Keep the"
+                f" type of that default, or give the field another name ({error})"
+            ) from None
 
-    def follow(self, logged: dict[str, bytes]) -> bool:
-        """Take the defaults of the applied entries. Return whether that has replaced a given one."""
-        is_replaced = any(self.given.get(key, packed) != packed for key, packed in logged.items())
-        self._logged = logged
-        self._change(logged)
-        return is_replaced
+    def follow(self, logged: dict[str, bytes], assumed: dict[str, bytes]) -> bool:
+        """Take the defaults of a state (see AppliedOutcomes). Return whether that has replaced a given one."""
+        before, self._logged = self.given, logged
+        self._change(assumed | logged)
+        return not before.items() <= self.given.items()
 
     def _change(self, new: dict[str, bytes]) -> None:
         before, self.given = self.given, self.given | new

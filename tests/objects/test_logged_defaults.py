@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import field, make_dataclass
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +20,6 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.defaults_keeper import DefaultsKeeper
 from geraft.objects.outcomes.entries import owner_code, pack_defaults
 from geraft.objects.values import Undecoded, pack
-from geraft.runtime.extension import extension_of
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -151,7 +152,9 @@ def test_rule_52_writes_before_the_entry_are_applied_again(tmp_path: Path, cut_o
 
 
 @pytest.mark.parametrize("kind", ["attribute", "structure"])
-def test_rule_52_unlogged_default_is_not_passed_on(tmp_path: Path, cut_off: pytest.MonkeyPatch, kind: str) -> None:
+def test_rule_52_unlogged_default_reaches_no_hash_and_no_command(
+    tmp_path: Path, cut_off: pytest.MonkeyPatch, kind: str
+) -> None:
     machine = Machine(tmp_path)
     replicated = store_order(machine, kind)
     deploy(7)
@@ -159,8 +162,6 @@ def test_rule_52_unlogged_default_is_not_passed_on(tmp_path: Path, cut_off: pyte
         app = STARTED[-1]
         compute_hash = app.default_hash or (lambda: app.state_hash(0, True))
         assert (tax_in(store), compute_hash()) == (7, None)
-        with pytest.raises(GeraftError):
-            store.node.take_snapshot(timeout_seconds=0.3)
         if replicated is Shop:
             with pytest.raises(GeraftError):
                 store.with_options(timeout_seconds=0.3).charge()
@@ -168,7 +169,6 @@ def test_rule_52_unlogged_default_is_not_passed_on(tmp_path: Path, cut_off: pyte
         for tax in (19, 5):  # of other members
             store.node.apply(pack_defaults(app.owner, {f"{NAME}.tax": pack(tax)}))
         assert tax_in(store) == 19
-        assert store.node.take_snapshot()
         assert compute_hash() is not None
         assert replicated is Structures or store.charge() == 19
 
@@ -211,12 +211,54 @@ def test_rule_52_caller_with_the_earlier_class_finds_its_key(tmp_path: Path) -> 
             assert store.dict("visits").incr(key) == store.dict("visits")[key] == (1 if tax == 19 else 2)
 
 
-def test_rule_52_default_needs_no_free_space() -> None:
-    for kind in (Shop, Structures):
-        app = ObjectApp(kind)
-        extension = extension_of(geraft.to_raft_app(app))
-        assert extension.space_need(pack_defaults(app.owner, {})).reserve_share == 0
-        assert extension.space_need(b"any other").reserve_share > 0
+def test_rule_52_snapshot_passes_on_its_unlogged_default(tmp_path: Path, cut_off: pytest.MonkeyPatch) -> None:
+    machine, late = Machine(tmp_path), earlier("bob")
+    store_order(machine, "structure")
+    deploy(19)
+    with machine.open(Structures) as store:
+        assert tax_in(store) == 19
+        store.node.take_snapshot()
+    forget(machine)
+    deploy(7)
+    with machine.open(Structures) as store:
+        assert store.dict("orders").setdefault("bob", late).tax == 19
+
+
+@pytest.mark.parametrize("kind", ["attribute", "structure"])
+def test_rule_52_snapshot_with_another_default_is_replaced(
+    tmp_path: Path, cut_off: pytest.MonkeyPatch, kind: str
+) -> None:
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    replicated, order = Shop if kind == "attribute" else Structures, deploy()("ann")
+
+    def open_all(stack: ExitStack) -> list[Any]:
+        return [stack.enter_context(geraft.open(tmp_path / id, replicated, id=id, members=members)) for id in members]
+
+    with ExitStack() as stack:
+        store = open_all(stack)[0].with_options(timeout_seconds=30.0)
+        store.put(order) if replicated is Shop else store.dict("orders").set("ann", order)
+    deploy(7)
+    with ExitStack() as stack:
+        stores = open_all(stack)
+        follower = next(one for one in stores if one.node.id != one.node.wait_for_leader(30.0))
+        assert tax_in(follower.with_options(min_index=follower.node.read_index())) == 7
+        follower.node.take_snapshot()
+        other = next(one for one in stores if one is not follower)
+        index = other.node.commit(pack_defaults(STARTED[-1].owner, {f"{NAME}.tax": pack(19)}))
+        wait_until("the repair", lambda: follower.node.status().snapshot_index >= index)
+        assert tax_in(follower.with_options(min_index=index)) == 19
+
+
+def test_default_whose_type_is_gone_is_named(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    store_order(machine, "attribute", "snapshot")
+    deploy(geraft.register_type(name="tax class")(Enum("TaxClass", "FULL")).FULL)
+    machine.open(Shop).node.stop()
+    del registry.by_name["tax class"]
+    registry.decoded_members.clear()
+    deploy("full")
+    with pytest.raises(ClassEdited, match=f"the default that {NAME}.tax had in an earlier deploy"):
+        machine.open(Shop)
 
 
 def test_refused_start_leaves_no_default_behind(tmp_path: Path) -> None:

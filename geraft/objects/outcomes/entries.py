@@ -99,10 +99,11 @@ def read_shape(packed: bytes) -> Shape:
 
 @dataclass(slots=True)
 class AppliedOutcomes:
-    """What a state records about the outcomes that it includes. It depends on the log alone, and snapshots have it.
+    """What a state records about the outcomes that it includes. Snapshots have it.
 
     skipped: the indexes of the last entries whose outcomes had a wrong number, for feeds.
     defaults: the encoded defaults of added fields, by "type.field". The dict is replaced, and never changed.
+    assumed: those that a snapshot has stored before the log had them. All else depends on the log alone.
     """
 
     shape: Shape
@@ -110,12 +111,13 @@ class AppliedOutcomes:
     deadline: float | None = None
     skipped: list[int] = field(default_factory=list)
     defaults: dict[str, bytes] = field(default_factory=dict)
+    assumed: dict[str, bytes] = field(default_factory=dict)
 
     def note_skipped(self, index: int) -> None:
         self.skipped = [*self.skipped[1 - SKIPPED_MAX :], index]
 
     def encode(self) -> list[Any]:
-        return [self.shape.encode(), self.count, self.deadline, self.skipped, self.defaults]
+        return [self.shape.encode(), self.count, self.deadline, self.skipped, self.defaults, self.assumed]
 
     @classmethod
     def decode(cls, encoded: list[Any]) -> AppliedOutcomes:
