@@ -5,7 +5,7 @@ storage_suite.py    StorageSuite: the tests that every RaftStorage must pass
 storage_values.py   its samples, and the comparison of stored values field by field
 power_loss.py       possible contents of a store after a power failure, at every point of a recorded run
 traces.py           messages and effects of the core as lines of text
-virtual.py          one server on virtual time, with a disk that writes on request
+virtual.py          the first entry of a cluster on virtual time
 simulation/         Simulation: a whole cluster on virtual time, with faults that a single seed determines
 cluster.py          Cluster: real `geraft serve` processes to kill, pause and restart; LinkedCluster: to partition, too
 idle.py             wait_until_idle: wait until nodes of this process have done their background work

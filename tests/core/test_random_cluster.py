@@ -16,6 +16,7 @@ from collections.abc import Callable
 from itertools import count
 
 import pytest
+from virtual_server import VirtualServer
 
 from geraft.core.effects import (
     Alarm,
@@ -62,7 +63,7 @@ from geraft.core.membership import (
 )
 from geraft.core.messages import AppendEntriesReply, RequestVote, RequestVoteReply
 from geraft.core.settings import Settings
-from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
+from geraft.testing.virtual import bootstrap_batch, configuration_of
 
 pytestmark = pytest.mark.slow
 

@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from virtual_server import VirtualServer
+
 from geraft.core.effects import (
     Apply,
     CompactLog,
@@ -68,7 +70,7 @@ from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_snapshot, encode_snapshot
-from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
+from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.transport.protocol import wire
 
 T = TypeVar("T")

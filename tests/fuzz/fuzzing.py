@@ -30,7 +30,6 @@ from types import FrameType, SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from absurd_messages import absurd_examples, tell_absurd_things
 from google.protobuf.message import DecodeError
 from page_inputs import apply_page_command, page_commands, page_snapshots, read_page_snapshot
 
@@ -95,6 +94,7 @@ from geraft.transport.serving.port import FrameRouter
 from geraft.words import in_words
 
 sys.path.append(str(Path(__file__).parent.parent / "helpers"))  # for a run without pytest
+from absurd_messages import absurd_examples, tell_absurd_things
 from scenario_runner import ScenarioError, replay
 
 HERE = Path(__file__).resolve().parent

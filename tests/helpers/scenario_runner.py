@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from virtual_server import VirtualServer
+
 from geraft.core.effects import (
     Apply,
     CompactLog,
@@ -70,7 +72,7 @@ from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.storage.memory import Image
 from geraft.testing.traces import kind_of, show_effect, show_entry, show_message, show_persist
-from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
+from geraft.testing.virtual import bootstrap_batch, configuration_of
 
 TICK_SECONDS = 0.05
 DELIVERIES_MAX = 5000

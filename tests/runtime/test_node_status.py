@@ -10,13 +10,14 @@ from collections.abc import Iterator
 import pytest
 from runtime_parts import FOREVER_SECONDS, QUICK, Gate, in_thread, wait_until, wait_until_log_is_idle
 from test_runtime_rules import Servers
+from virtual_server import VirtualServer
 
 from geraft.core.entries import VOTING_DISABLED, Ballot
 from geraft.core.messages import Heartbeat
 from geraft.core.settings import Settings
 from geraft.runtime.reports.report import _reasons, explain
 from geraft.runtime.reports.status import PeerStatus, WaitingCounts
-from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
+from geraft.testing.virtual import bootstrap_batch, configuration_of
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
@@ -12,7 +14,9 @@ from geraft.replicated.cluster_state import ClusterState, restored_cluster_state
 from geraft.replicated.encoding import time_in_session_table
 from geraft.storage.base import Identity, StoredState, new_store_id
 from geraft.storage.memory import MemoryStorage
-from geraft.testing.virtual import VirtualServer
+
+sys.path.append(str(Path(__file__).parent.parent / "helpers"))  # for a run without pytest
+from virtual_server import VirtualServer
 
 
 class Backup(NamedTuple):
