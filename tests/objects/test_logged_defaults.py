@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import field, make_dataclass
@@ -14,12 +15,15 @@ import pytest
 from restarts import Machine
 
 import geraft
-from geraft.errors import ClassEdited, GeraftError, Refused
+from geraft.core.entries import StateHash
+from geraft.errors import ClassEdited, GeraftError, Refused, StorageCorrupt
 from geraft.objects import registry
 from geraft.objects.app import ObjectApp
+from geraft.objects.calls import seal_method
 from geraft.objects.defaults_keeper import DefaultsKeeper
 from geraft.objects.outcomes.entries import owner_code, pack_defaults
 from geraft.objects.values import Undecoded, pack
+from geraft.runtime.extension import extension_of
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -100,6 +104,11 @@ def wait_until_logged() -> None:
     wait_until("the default in the log", lambda: getattr(STARTED[-1].context.outcomes, "defaults", None))
 
 
+def is_comparable(app: ObjectApp) -> bool:
+    own = StateHash(1, b"sameown", schemas=extension_of(app).schema_checksums())
+    return own.contradicts(StateHash(1, b"sameother"))
+
+
 def forget(machine: Machine) -> None:
     """Make the node like a new member, which has only the snapshot and the log."""
     (machine.directory / "log.db.defaults").unlink()
@@ -152,7 +161,7 @@ def test_rule_52_writes_before_the_entry_are_applied_again(tmp_path: Path, cut_o
 
 
 @pytest.mark.parametrize("kind", ["attribute", "structure"])
-def test_rule_52_unlogged_default_reaches_no_hash_and_no_command(
+def test_rule_52_unlogged_default_proves_no_difference_and_reaches_no_command(
     tmp_path: Path, cut_off: pytest.MonkeyPatch, kind: str
 ) -> None:
     machine = Machine(tmp_path)
@@ -160,8 +169,7 @@ def test_rule_52_unlogged_default_reaches_no_hash_and_no_command(
     deploy(7)
     with machine.open(replicated) as store:
         app = STARTED[-1]
-        compute_hash = app.default_hash or (lambda: app.state_hash(0, True))
-        assert (tax_in(store), compute_hash()) == (7, None)
+        assert (tax_in(store), is_comparable(app)) == (7, False)
         if replicated is Shop:
             with pytest.raises(GeraftError):
                 store.with_options(timeout_seconds=0.3).charge()
@@ -169,7 +177,7 @@ def test_rule_52_unlogged_default_reaches_no_hash_and_no_command(
         for tax in (19, 5):  # of other members
             store.node.apply(pack_defaults(app.owner, {f"{NAME}.tax": pack(tax)}))
         assert tax_in(store) == 19
-        assert compute_hash() is not None
+        assert is_comparable(app)
         assert replicated is Structures or store.charge() == 19
 
 
@@ -247,6 +255,23 @@ def test_rule_52_snapshot_with_another_default_is_replaced(
         index = other.node.commit(pack_defaults(STARTED[-1].owner, {f"{NAME}.tax": pack(19)}))
         wait_until("the repair", lambda: follower.node.status().snapshot_index >= index)
         assert tax_in(follower.with_options(min_index=index)) == 19
+
+
+def test_sole_voter_can_omit_an_entry_that_contradicts_its_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    app, late = ObjectApp(Structures), earlier("ann")
+    method = Structures._geraft_methods["dict_set"]
+    deploy(7)
+    app.feature_level_raised(8)
+    app.process_write(pack([seal_method("Structures", method), "orders", "ann", late, 0]), 1)
+    snapshot, entry = app.snapshot(), pack_defaults(app.owner, {f"{NAME}.tax": pack(19)})
+    with pytest.raises(StorageCorrupt, match=f"another default of {NAME}.tax") as raised:
+        app.process_write(entry, 2)
+    monkeypatch.setenv(*re.findall(r"(GERAFT_\w+)=(\S+):", str(raised.value))[0])
+    app = ObjectApp(Structures)
+    app.restore(snapshot)
+    with pytest.raises(Refused):
+        app.process_write(entry, 2)
+    assert app.defaults.unlogged == {f"{NAME}.tax": pack(7)}
 
 
 def test_default_whose_type_is_gone_is_named(tmp_path: Path) -> None:

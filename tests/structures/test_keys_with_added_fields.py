@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import make_dataclass
+from enum import Enum
 from random import Random
 from typing import Any
 
@@ -14,7 +15,7 @@ from geraft.app import LogTime
 from geraft.objects import registry
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_call, read_answer, seal_method
-from geraft.objects.values import pack
+from geraft.objects.values import ClassMismatch, pack
 from geraft.structures import Structures
 
 NAMES = "key a", "key b"
@@ -26,6 +27,7 @@ def unregister() -> Iterator[None]:
     for name in NAMES:
         registry.by_name.pop(name, None)
     registry.decoded_schemas.clear()
+    registry.decoded_members.clear()
 
 
 def deploy(*added: tuple[str, type, Any], name: str = NAMES[0]) -> Any:
@@ -73,6 +75,26 @@ def test_rule_52_limiter_keeps_the_allowance_of_its_key() -> None:
     assert write(app, "limiter_take", "l", (1, key("a")), 1, 1, 10, 0) < 0
     app.time_passed(LogTime(elapsed_seconds=11.0), app.context.index + 1)
     assert read(app, "names", "", "") == {}
+
+
+def test_earlier_class_refuses_the_key_of_a_limiter() -> None:
+    app = node()
+    write(app, "limiter_take", "l", deploy(("tax", int, 19))("a"), 1, 1, 10, 0)
+    snapshot = app.snapshot()
+    deploy()
+    with pytest.raises(ClassMismatch, match="tax is not known here"):
+        node(snapshot)
+
+
+@pytest.mark.parametrize("level", [7, 8])
+def test_members_of_an_enum_with_fields_differ(level: int) -> None:
+    @geraft.register_type(name=NAMES[0])
+    class Plan(make_dataclass("Price", ["cents"], frozen=True), Enum):
+        FREE, PRO = 0, 900
+
+    app = node(level=level)
+    write(app, "sorted_put", "z", dict.fromkeys(Plan, 1))
+    assert {member for member, _ in read(node(app.snapshot(), level), "sorted_slice", "z", None, None)} == {*Plan}
 
 
 def members_of(one: Any, other: Any) -> dict[Any, int]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.objects.values import ClassMismatch, Malformed, has_dataclass, pack, unpack
+from geraft.objects.values import Malformed, has_dataclass, pack, unpack
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_seconds
 from geraft.structures.base.state import SECONDS_MAX, Structure, StructureState, check_seconds, register_structure
 from geraft.threads.waiters import Waiter
@@ -28,7 +28,7 @@ class LimiterState(Structure):
 
     def restored(self) -> None:
         for what in list(self.busy):  # the class of a key may have gained a field
-            with suppress(ClassMismatch, Malformed):
+            with suppress(Malformed):  # 0.8.0 accepted a frozendict within a key
                 if has_dataclass(key := unpack(what)) and (new := pack(key)) not in self.busy:
                     self.busy[new], self.deadlines[new] = self.busy.pop(what), self.deadlines.pop(what)
 
