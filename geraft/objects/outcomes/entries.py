@@ -89,6 +89,10 @@ def has_defaults(command: bytes, owner: int) -> bool:
     return command.startswith(OUTCOME) and command.startswith(pack_defaults(owner, {})[:HEAD_BYTES])
 
 
+def are_defaults(decoded: Any) -> bool:
+    return type(decoded) is dict and all((type(key), type(one)) == (str, bytes) for key, one in decoded.items())
+
+
 def pack_shape(shape: Shape) -> bytes:
     return pack(shape.encode())
 
@@ -122,4 +126,7 @@ class AppliedOutcomes:
     @classmethod
     def decode(cls, encoded: list[Any]) -> AppliedOutcomes:
         shape, *others = encoded
-        return cls(Shape.decode(shape), *others)
+        decoded = cls(Shape.decode(shape), *others)
+        if not (are_defaults(decoded.defaults) and are_defaults(decoded.assumed)):
+            raise ValueError("it has invalid defaults of fields")
+        return decoded
