@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import os
 import time
@@ -363,6 +364,7 @@ _open_stores: weakref.WeakSet[DiskStorage] = weakref.WeakSet()
 
 never_closed_in_child: list[object] = []
 """Connections and databases that a forked child must never close, because that would change the files of its parent."""
+ctypes.pythonapi.Py_IncRef(ctypes.py_object(never_closed_in_child))  # the exit of Python would free the list
 
 
 def _release_after_fork() -> None:

@@ -236,3 +236,25 @@ def test_node_runs_in_the_master_of_gunicorn_if_the_preloaded_site_patches(tmp_p
         wait_until_it_serves(site, log, "/")
         wait_until("a second worker has written", has_second_worker_written, 60.0)
     assert "Traceback" not in log.read_text()
+
+
+STORE_AT_EXIT = """
+import os, sys, geraft
+
+class Witness:
+    def __del__(self, write=os.write):
+        write(1, b"freed")
+
+store = geraft.SqliteStorage(sys.argv[1])
+store.open()
+if os.fork() == 0:
+    store.witness = Witness()
+    sys.exit()
+os.wait()
+store.close()
+"""
+
+
+def test_rule_32_exit_of_a_child_does_not_free_the_store_of_its_parent(tmp_path: Path) -> None:
+    """That would close its connections, and wait for a mutex that a thread of the parent held at the fork."""
+    assert run("-c", STORE_AT_EXIT, tmp_path / "log.db") == ""
