@@ -144,8 +144,8 @@ def unshared_file(name: str) -> Iterator[tuple[int, str]]:
     No other user can open it, and it is gone after the with block. On Linux it is in memory. A process and its
     forked children get different paths.
     """
-    if _HAS_PROC and hasattr(os, "memfd_create"):
-        descriptor = os.memfd_create(name, os.MFD_CLOEXEC)
+    if _HAS_PROC:
+        descriptor = _memory_file(name)
         try:
             yield descriptor, f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"
         finally:
@@ -167,12 +167,7 @@ _F_SEAL_SEAL_SHRINK_AND_GROW = 7
 """Numbers of Linux. A Python that was built for an old C library defines neither them nor os.memfd_create."""
 
 
-def create_shared_memory(name: str, size_bytes: int) -> int:
-    """Return a descriptor of zeroed memory, which takes no space on any mount and is freed with its last user.
-
-    Its pages are allocated and its size is sealed, so no access to a mapping raises SIGBUS. Raises OSError, on macOS
-    always.
-    """
+def _memory_file(name: str) -> int:
     import ctypes
 
     create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
@@ -181,6 +176,16 @@ def create_shared_memory(name: str, size_bytes: int) -> int:
     descriptor: int = create(name.encode(), _MFD_CLOEXEC_AND_ALLOW_SEALING)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), f"memfd_create: {os.strerror(ctypes.get_errno())}")
+    return descriptor
+
+
+def create_shared_memory(name: str, size_bytes: int) -> int:
+    """Return a descriptor of zeroed memory, which takes no space on any mount and is freed with its last user.
+
+    Its pages are allocated and its size is sealed, so no access to a mapping raises SIGBUS. Raises OSError, on macOS
+    always.
+    """
+    descriptor = _memory_file(name)
     try:
         os.fchmod(descriptor, 0o600)
         os.pwrite(descriptor, bytes(size_bytes), 0)

@@ -279,3 +279,14 @@ def test_certs_show_warns_before_a_certificate_expires(tmp_path: Path) -> None:
     assert ", expired on 20" in run("show", str(tmp_path / "n1/tls.crt"))
     (tmp_path / "empty").mkdir()
     assert "there is no certificate in" in run("show", str(tmp_path / "empty"))
+
+
+@pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="only Linux has files in memory")
+def test_the_copy_of_a_key_has_no_name_that_a_killed_process_could_leave(
+    certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, links = certificates.write(tmp_path, N1), set()
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # as in the Python of conda
+    monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", lambda _, path, **__: links.add(os.stat(path).st_nlink))
+    Tls(directory)
+    assert links == {0}
