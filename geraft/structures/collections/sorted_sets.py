@@ -9,6 +9,7 @@ from sortedcontainers import SortedList
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
+from geraft.objects.old_data.calls import check_old_pop
 from geraft.objects.registry import by_kind
 from geraft.objects.values import has_dataclass, pack, parts_of, unpack
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, slice_parts
@@ -135,6 +136,9 @@ class SortedSetCommands(StructureState):
         if held is None:
             return []
         score, _, member = held._order[-1 if last else 0]
+        if held._is_old and type(member) not in (str, bytes):
+            tied = held._order.irange((score, b"2"), (score, b"3"))
+            check_old_pop(self._geraft_name, self.context.index, (one for _, _, one in tied))
         held.remove(member)
         self._drop_if_empty(name)
         return [member, score]
