@@ -23,6 +23,7 @@ from geraft.backups.segments import decode_segment, encode_joint, encode_segment
 from geraft.backups.settings import ContinuousBackup
 from geraft.client.backups import SEALED
 from geraft.client.client import Client
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import (
     AccessDenied,
     ConfigError,
@@ -120,6 +121,8 @@ class Saver:
         self._warned = ""
         self._full_thread: Thread | None = None
         self._full_at = datetime.now(UTC)
+        self._full_level = 0
+        """The feature level of the last full backup. A restore is to need no entry of an earlier level."""
         self._bytes_until_full = FULL_AFTER_BYTES
         self._backoff = Backoff(RETRY_SECONDS_MAX)
         self._full_backoff = Backoff(FULL_RETRY_SECONDS_MAX)
@@ -283,7 +286,7 @@ class Saver:
             if not self._full_error:  # else this is a further attempt
                 self._warn(f"the continuous backup has a gap, and starts from a new full backup: {gap}")
             return None
-        self._full_at = time_in(full)
+        self._full_at, self._full_level = time_in(full), pb.SessionTable.FromString(head.sessions).feature_level
         later_runs = sum(run > index_in(full) for run in self._place.runs(claim.history))
         if later_runs >= FULL_AFTER_RUNS and later_runs * RUN_BYTES >= self._place.size_of(full):
             self._bytes_until_full = 0
@@ -352,6 +355,7 @@ class Saver:
     def _start_full_if_due(self, now: datetime, size_bytes: int) -> None:
         self._bytes_until_full -= size_bytes
         is_due = self._bytes_until_full <= 0 or now - self._full_at >= min(FULL_INTERVAL, self._kept / 2)
+        is_due |= self._full_level < FEATURE_LEVEL and self._full_level < self._client.status().feature_level
         is_running = self._full_thread is not None and self._full_thread.is_alive()
         if (is_due or self._full_error) and not is_running and self._full_backoff.is_over():
             self._full_thread = Thread(target=self._save_full, name="geraft full backup", daemon=True)
@@ -381,6 +385,7 @@ class Saver:
         self._full_backoff.reset()
         head = head_in([start])
         assert head is not None, "the client has encoded it"
+        self._full_level = pb.SessionTable.FromString(head.sessions).feature_level
         retention = Retention(self._place, head, self._key_file)
         try:
             retention.expire(self._kept)

@@ -11,7 +11,6 @@ from functools import wraps
 from typing import Any, Concatenate, Protocol
 
 from geraft.common.no_ops import do_nothing
-from geraft.objects.registry import edited_fields
 from geraft.objects.values import (
     ClassMismatch,
     Unserializable,
@@ -38,7 +37,6 @@ class Defaults:
     def begin(self, given: dict[str, bytes]) -> None:
         """Start with the defaults that earlier processes of the node have given."""
         self.given, self.is_logging = given, False
-        edited_fields.update(given)
         self.on_change: Callable[[], None] = do_nothing
         self.follow({}, {})
 

@@ -329,6 +329,20 @@ def test_full_backups_recur_and_old_ones_expire(site: Site) -> None:
     assert site.export(max(at, datetime.now(UTC))) == [0]
 
 
+def test_higher_feature_level_is_followed_by_one_full_backup(tmp_path: Path, stack: ExitStack) -> None:
+    site = Site(tmp_path, stack, feature_level_max=7)
+    site.follow()
+    site.wait_until_saved()
+    site.store.dict("notes")["level"] = 7
+    site.wait_until_saved()
+    assert len(list(site.bucket.glob("*.geraft"))) == 1
+    run("config", "set", "feature_level_max=0", "--seeds", site.address)
+    wait_until("it has a second full backup", lambda: len(list(site.bucket.glob("*.geraft"))) > 1)
+    for number in range(5):
+        site.add_saved(number)
+    assert len(list(site.bucket.glob("*.geraft"))) == 2
+
+
 @pytest.mark.parametrize(("run_bytes", "is_due"), [(2**20, True), (1, False)])
 def test_many_segments_are_followed_by_a_full_backup_if_the_state_is_small(
     site: Site, monkeypatch: pytest.MonkeyPatch, run_bytes: int, is_due: bool

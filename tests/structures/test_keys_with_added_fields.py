@@ -12,7 +12,6 @@ import pytest
 
 import geraft
 from geraft.app import LogTime
-from geraft.errors import ClassEdited
 from geraft.objects import registry
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_call, read_answer, seal_method
@@ -29,7 +28,6 @@ def unregister() -> Iterator[None]:
         registry.by_name.pop(name, None)
     registry.decoded_schemas.clear()
     registry.decoded_members.clear()
-    registry.edited_fields.clear()
 
 
 def deploy(*added: tuple[str, type, Any], name: str = NAMES[0]) -> Any:
@@ -130,49 +128,3 @@ def test_order_of_dataclasses_changes_with_the_feature_level() -> None:
     assert read(node(old.snapshot(), level=7), "sorted_slice", "z", None, None) == by_bytes
     old.feature_level_raised(8)
     assert popped(old, members) == popped(new, members)
-
-
-def old_snapshot(scores: dict[Any, int]) -> bytes:
-    app = node(level=7)
-    write(app, "sorted_put", "z", scores)
-    return app.snapshot()
-
-
-@pytest.mark.parametrize("last", [False, True])
-@pytest.mark.parametrize("other", [1, (0,), frozenset({"b"})])
-def test_rule_52_old_pop_among_edited_members_needs_the_consent_of_the_operator(
-    other: Any, last: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    snapshot = old_snapshot({(1, deploy()("a")): 1, other: 1})
-    deploy(("tax", int, 19))
-    app = node(snapshot, level=7)
-    with pytest.raises(ClassEdited, match="GERAFT_ACCEPT_EDITS=Structures"):
-        write(app, "sorted_pop", "z", last)
-    assert len(read(app, "sorted_slice", "z", None, None)) == 2
-    assert write(node(snapshot), "sorted_pop", "z", last)
-    monkeypatch.setenv("GERAFT_ACCEPT_EDITS", "Structures")
-    assert write(app, "sorted_pop", "z", last)
-
-
-def test_rule_52_old_pop_is_refused_after_fields_have_changed_places() -> None:
-    key = deploy(("tax", int, 19))
-    snapshot = old_snapshot({key("a", 2): 1, key("b", 1): 1})
-    geraft.register_type(name=NAMES[0])(make_dataclass("Key", ["tax", "name"], frozen=True, module=__name__))
-    with pytest.raises(ClassEdited):
-        write(node(snapshot, level=7), "sorted_pop", "z", False)
-
-
-def test_rule_52_old_pop_is_refused_after_a_snapshot_with_the_added_field() -> None:
-    key = deploy(("tax", int, 19))
-    app = node(old_snapshot({key("a"): 1, key("b"): 1}), level=7)
-    app.defaults.begin({f"{NAMES[0]}.tax": pack(19)})
-    with pytest.raises(ClassEdited):
-        write(app, "sorted_pop", "z", False)
-
-
-def test_old_pop_runs_if_no_edited_dataclass_decides_it() -> None:
-    key, other = deploy(), deploy(name=NAMES[1])
-    snapshot = old_snapshot({"text": 1, b"bytes": 1, key("a"): 1, other("b"): 2, other("c"): 2, key("d"): 3})
-    key, app = deploy(("tax", int, 19)), node(snapshot, level=7)
-    members = [write(app, "sorted_pop", "z", False)[0] for _ in range(6)]
-    assert members == ["text", b"bytes", key("a"), other("b"), other("c"), key("d")]

@@ -1,4 +1,4 @@
-"""The rules for calls below feature level 8 whose effect depends on a user's class (docs/internals/hazards.md).
+"""The rule for the calls of a user's commands below feature level 8 (docs/internals/hazards.md).
 
 The log has no outcome for such a call. If it runs again, an edited class computes other data, and whatever it keeps in
 a global variable is lost with the next snapshot. A node can detect neither, so the operator has to rule both out.
@@ -7,12 +7,8 @@ a global variable is lost with the next snapshot. A node can detect neither, so 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
-from typing import Any
 
 from geraft.errors import ClassEdited
-from geraft.objects.registry import by_kind, edited_fields
-from geraft.objects.values import has_part
 
 VARIABLE = "GERAFT_ACCEPT_EDITS"
 
@@ -31,21 +27,3 @@ def old_call_error(class_name: str, index: int) -> ClassEdited:
         f" and keeps no data in global variables or class attributes, set {VARIABLE}={class_name} once to run the"
         " calls again. See docs/operations/upgrades.md"
     )
-
-
-def check_old_pop(class_name: str, index: int, members: Iterable[Any]) -> None:
-    """Raise ClassEdited if other fields of a dataclass may have ordered these members of equal score differently."""
-    if edited_fields and not are_old_calls_accepted(class_name):
-        members = list(members)
-        if len(members) > 1 and has_part(members, _is_edited):
-            raise ClassEdited(
-                f"entry {index} pops one of several members with equal scores from a sorted set. Below feature level 8"
-                " their order depends on the fields of their dataclass, and these were edited. Nothing is lost. Start"
-                " this node with the earlier fields, and edit them once the cluster has level 8. Or, if all nodes had"
-                f" the present fields at that entry, set {VARIABLE}={class_name}. See docs/operations/upgrades.md"
-            )
-
-
-def _is_edited(value: Any) -> bool:
-    found = by_kind.get(value.__class__)
-    return found is not None and any(f"{found.name}.{field}" in edited_fields for field in found.fields or ())
