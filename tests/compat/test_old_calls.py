@@ -292,30 +292,40 @@ directory, address, *steps = sys.argv[1:]
 added = [("note", str, "")] if "edited" in steps else []
 Job = geraft.register_type(dataclasses.make_dataclass("Job", [("id", int), *added], frozen=True))
 with geraft.open(directory + "/n1", Structures, id="n1", members=dict(n1=address), timeout_seconds=60) as opened:
-    jobs = opened.with_options(timeout_seconds=60).sorted_set("jobs")
+    store = opened.with_options(timeout_seconds=60)
     if "pop" in steps:
-        jobs.update({Job(5): 1, Job(200): 1})
-        jobs.pop_first()
-    print(*(job.id for job in jobs))
+        store.sorted_set("jobs").update({Job(5): 1, Job(200): 1})
+        store.sorted_set("jobs").pop_first()
+    if "late write" in steps:
+        Later = dataclasses.make_dataclass("Job", ["id", "note"], frozen=True)
+        store.dict("later")["job"] = geraft.register_type(Later)(9, "")
+        sys.exit()
+    if "wait" in steps:
+        wait_until("it needs the field", lambda: "Job.note" in opened.node.status().apply_error)
+        sys.exit()
+    print(*(job.id for job in store.sorted_set("jobs")))
     if "join" in steps:
         with geraft.open(directory + "/n2", Structures, id="n2", join=[address], listen=steps[-1]) as joined:
             joined.wait_until_applied(opened.node.read_index(), 60)
             print(*(job.id for job in joined.with_options(consistency="stale").sorted_set("jobs")))
-    elif "upgrade" in steps:
-        wait_until("a snapshot", lambda: opened.node.status().snapshot_index)
 """
 
 
-def test_rule_52_field_that_changes_an_old_pop_is_added_only_after_the_upgrade(site: Site, release_080: Path) -> None:
-    """With the added field, the encoding of Job(5) comes before that of Job(200)."""
+@pytest.mark.parametrize("has_late_write", [False, True])
+def test_rule_52_old_pop_runs_once_with_the_earlier_fields(
+    site: Site, release_080: Path, has_late_write: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Job(200) is popped. With the added field, the encoding of Job(5) would come first."""
 
     def start(*steps: str) -> subprocess.CompletedProcess[str]:
         return run_script(JOBS, [str(site.directory), site.address, *steps], python_path=[], timeout_seconds=240)
 
-    assert run(release_080, "-c", JOBS, site.directory, site.address, "pop").split() == [b"5"]
+    run(release_080, "-c", JOBS, site.directory, site.address, "pop", "late write" if has_late_write else "")
     refused = start("edited")
-    assert not refused.stdout and "Start this node with the earlier fields" in refused.stderr
-    assert start("upgrade").stdout.split() == ["5"]
+    assert not refused.stdout and f"{ACCEPT}=Structures" in refused.stderr
+    monkeypatch.setenv(ACCEPT, "Structures")
+    assert start("wait" if has_late_write else "").returncode == 0
+    monkeypatch.delenv(ACCEPT)
     assert start("edited", "join", site.second_address).stdout.split() == ["5", "5"]
 
 

@@ -12,6 +12,7 @@ import pytest
 
 import geraft
 from geraft.app import LogTime
+from geraft.errors import ClassEdited
 from geraft.objects import registry
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_call, read_answer, seal_method
@@ -128,3 +129,34 @@ def test_order_of_dataclasses_changes_with_the_feature_level() -> None:
     assert read(node(old.snapshot(), level=7), "sorted_slice", "z", None, None) == by_bytes
     old.feature_level_raised(8)
     assert popped(old, members) == popped(new, members)
+
+
+@pytest.mark.parametrize("last", [False, True])
+@pytest.mark.parametrize("is_sorted_before", [False, True])
+def test_rule_52_old_pop_of_a_tie_needs_the_consent_of_the_operator(
+    is_sorted_before: bool, last: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = node(level=7)
+    write(app, "sorted_put", "z", {1: 1, 2: 1})
+    if is_sorted_before:
+        read(app, "sorted_slice", "z", None, None)
+    write(app, "sorted_put", "z", {(1, deploy()("a")): 1})
+    snapshot = app.snapshot()
+    for refusing in (app, node(snapshot, level=7)):
+        with pytest.raises(ClassEdited, match="GERAFT_ACCEPT_EDITS=Structures"):
+            write(refusing, "sorted_pop", "z", last)
+        assert len(read(refusing, "sorted_slice", "z", None, None)) == 3
+    assert write(node(snapshot), "sorted_pop", "z", last)
+    monkeypatch.setenv("GERAFT_ACCEPT_EDITS", "Structures")
+    assert write(app, "sorted_pop", "z", last)
+
+
+@pytest.mark.parametrize("last", [False, True])
+def test_old_pop_runs_if_no_field_can_decide_it(last: bool) -> None:
+    key, app = deploy(), node(level=7)
+    for scores in ({key("a"): 1, key("b"): 2, key("c"): 3}, {"text": 1, 5: 1, (1, 2): 1}):
+        write(app, "sorted_put", "z", scores)
+        assert {write(app, "sorted_pop", "z", last)[0] for _ in scores} == set(scores)
+    plain = Structures().sorted_set("z")
+    plain.update({key("a"): 1, key("b"): 1})
+    assert plain.pop_first() == (key("a"), 1)

@@ -1,4 +1,4 @@
-"""The rule for the calls of a user's commands below feature level 8 (docs/internals/hazards.md).
+"""The rule for calls below feature level 8 whose effect depends on a user's class (docs/internals/hazards.md).
 
 The log has no outcome for such a call. If it runs again, an edited class computes other data, and whatever it keeps in
 a global variable is lost with the next snapshot. A node can detect neither, so the operator has to rule both out.
@@ -27,3 +27,14 @@ def old_call_error(class_name: str, index: int) -> ClassEdited:
         f" and keeps no data in global variables or class attributes, set {VARIABLE}={class_name} once to run the"
         " calls again. See docs/operations/upgrades.md"
     )
+
+
+def check_old_pop(class_name: str, index: int) -> None:
+    """Raise ClassEdited unless the operator has accepted pops whose result depends on the fields of a dataclass."""
+    if not are_old_calls_accepted(class_name):
+        raise ClassEdited(
+            f"entry {index} pops one of several members with equal scores from a sorted set of dataclasses. Below"
+            " feature level 8 their order depends on their fields, so an edit could lose a member. Nothing is lost."
+            f" Give the dataclasses the fields that the nodes had at that entry, and set {VARIABLE}={class_name} on"
+            " all machines until the cluster has level 8. See docs/operations/upgrades.md"
+        )

@@ -38,6 +38,8 @@ class SortedSetState(Collection):
         self._order: Any = SortedList()
         self._is_old = False
         """Whether the members have the order of the feature levels below 8."""
+        self._has_dataclass = False
+        """Whether a dataclass has been sorted in that order."""
 
     def fork(self) -> Self:
         fork, order = super().fork(), self._order
@@ -55,6 +57,7 @@ class SortedSetState(Collection):
     def sort_again(self, *, is_old: bool) -> None:
         self._is_old = is_old
         for score, _, member in [place for place in self._order if has_dataclass(place[2])]:
+            self._has_dataclass = True
             self._order.remove(self._places[member])
             place = self._places[member] = score, member_order(member, is_old), member
             self._order.add(place)
@@ -69,6 +72,7 @@ class SortedSetState(Collection):
         if type(member) is not str:
             self.seed("scores", member)
             self.seed("_places", member)
+            self._has_dataclass |= self._is_old and has_dataclass(member)
         self.item_changes(member)
         order, earlier = member_order(member, self._is_old), self._places.get(member)
         if earlier is not None:
@@ -136,9 +140,9 @@ class SortedSetCommands(StructureState):
         if held is None:
             return []
         score, _, member = held._order[-1 if last else 0]
-        if held._is_old and type(member) not in (str, bytes):
-            tied = held._order.irange((score, b"2"), (score, b"3"))
-            check_old_pop(self._geraft_name, self.context.index, (one for _, _, one in tied))
+        is_order_uncertain = held._is_old and held._has_dataclass and self.context._on_node
+        if is_order_uncertain and len(held.scores) > 1 and held._order[-2 if last else 1][0] == score:
+            check_old_pop(self._geraft_name, self.context.index)
         held.remove(member)
         self._drop_if_empty(name)
         return [member, score]
