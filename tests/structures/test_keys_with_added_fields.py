@@ -148,6 +148,8 @@ def test_rule_52_old_pop_of_a_tie_needs_the_consent_of_the_operator(
         assert len(read(refusing, "sorted_slice", "z", None, None)) == 3
     assert write(node(snapshot), "sorted_pop", "z", last)
     monkeypatch.setenv("GERAFT_ACCEPT_EDITS", "Structures")
+    assert write(node(snapshot, level=7), "sorted_pop", "z", last)
+    app.accept_old_calls()
     assert write(app, "sorted_pop", "z", last)
 
 

@@ -29,12 +29,11 @@ def old_call_error(class_name: str, index: int) -> ClassEdited:
     )
 
 
-def check_old_pop(class_name: str, index: int) -> None:
-    """Raise ClassEdited unless the operator has accepted pops whose result depends on the fields of a dataclass."""
-    if not are_old_calls_accepted(class_name):
-        raise ClassEdited(
-            f"entry {index} pops one of several members with equal scores from a sorted set of dataclasses. Below"
-            " feature level 8 their order depends on their fields, so an edit could lose a member. Nothing is lost."
-            f" Give the dataclasses the fields that the nodes had at that entry, and set {VARIABLE}={class_name} on"
-            " all machines until the cluster has level 8. See docs/operations/upgrades.md"
-        )
+def old_pop_error(class_name: str, index: int) -> ClassEdited:
+    """Return the error for a pop whose result depends on the fields of a dataclass."""
+    return ClassEdited(
+        f"entry {index} pops one of several members with equal scores from a sorted set of dataclasses. Below feature"
+        " level 8 their order depends on their fields, so an edit could lose a member. Nothing is lost. Give the"
+        f" dataclasses the fields that the nodes had at that entry, and set {VARIABLE}={class_name} for all processes"
+        " until the upgrade is complete. See docs/operations/upgrades.md"
+    )

@@ -9,7 +9,7 @@ from sortedcontainers import SortedList
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.objects.old_data.calls import check_old_pop
+from geraft.objects.old_data.calls import old_pop_error
 from geraft.objects.registry import by_kind
 from geraft.objects.values import has_dataclass, pack, parts_of, unpack
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, slice_parts
@@ -140,9 +140,9 @@ class SortedSetCommands(StructureState):
         if held is None:
             return []
         score, _, member = held._order[-1 if last else 0]
-        is_order_uncertain = held._is_old and held._has_dataclass and self.context._on_node
+        is_order_uncertain = held._is_old and held._has_dataclass and self.context.refuses_old_calls
         if is_order_uncertain and len(held.scores) > 1 and held._order[-2 if last else 1][0] == score:
-            check_old_pop(self._geraft_name, self.context.index)
+            raise old_pop_error(self._geraft_name, self.context.index)
         held.remove(member)
         self._drop_if_empty(name)
         return [member, score]
