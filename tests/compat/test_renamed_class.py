@@ -43,7 +43,7 @@ def test_directory_keeps_opening_under_its_new_name(tmp_path: Path, export: Expo
         geraft.open(tmp_path / "n2", Shop, id="n2", join=[first], listen=second) as joined,
     ):
         assert list(shop.list("runs")) == list(joined.list("runs")) == ["Shop"]
-        joined.wait_until_applied(shop.node.read_index())  # its next start takes its address from its log
         shop.node.take_snapshot()
-    with geraft.open(tmp_path / "n1", Structures, id="n1") as store, geraft.open(tmp_path / "n2", Structures, id="n2"):
+        shop.node.remove_server("n2")  # it may have begun with a snapshot of Shop, and then lacks the earlier log
+    with geraft.open(tmp_path / "n1", Structures, id="n1") as store:
         assert list(store.list("runs")) == ["Structures"]  # the whole log still allows a return

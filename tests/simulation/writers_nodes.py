@@ -49,6 +49,7 @@ class MemoryStore(SimpleRaftApp):
         )
         self.defaults, self.owner = empty.defaults, empty.owner
         self.context = SimpleNamespace(feature_level=1, rules=RULES[1], elapsed_seconds=0.0, generation=0)
+        self.context.refuses_old_calls = True
         self.databases: dict[str, DatabaseState] = {}
         self.stores = {NAME: self}
         self.restore(None)
