@@ -51,8 +51,6 @@ if TYPE_CHECKING:
     from geraft.app import RaftApp
     from geraft.core.entries import EntryId
     from geraft.core.snapshots import Snapshot
-    from geraft.replicated.simple_adapter import SimpleAdapters
-    from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
     from geraft.security.tls import Tls
     from geraft.storage.base import RaftStorage
 
@@ -305,8 +303,6 @@ def _apply_later_entries(
     log: RaftStorage,
     begin: Snapshot,
     last: EntryId,
-    adapters: SimpleAdapters,
-    wrapped: WrappedSnapshots,
     checks: RestoreChecks,
 ) -> Snapshot:
     """Apply the entries up to `last` to the app, which holds the state of `begin`. Return a snapshot of the result.
@@ -325,10 +321,9 @@ def _apply_later_entries(
         raise Failed(f"the {type(app).__name__} can't copy its state, so only a full backup can be restored: name one")
     with progress_bar("saving the state"):
         store()
-        with wrapped.checking(last.index):
-            size_bytes, checksum = measure(app.open_snapshot(last.index))
+        size_bytes, checksum = measure(app.open_snapshot(last.index))
     try:
-        check_not_empty(app, adapters.all(), last.index, size_bytes)
+        check_not_empty(app, size_bytes, is_requested=True)
     except NotImplementedError as error:
         raise Failed(f"the state of the {type(app).__name__} can't be saved, because {error}") from None
     with progress_bar("loading the state"):
@@ -355,13 +350,12 @@ def fill_directory(
     """
     from geraft.core.entries import EntryId
     from geraft.core.membership import initial_configuration, restored_cluster_id
+    from geraft.node.arguments import place_snapshots
     from geraft.objects.factory import open_empty
     from geraft.pages.snapshots.stream import MAGIC as DATABASES_MAGIC
     from geraft.replicated.cluster_state import restored_cluster_state
     from geraft.replicated.encoding import time_in_session_table
-    from geraft.replicated.simple_adapter import SimpleAdapters
     from geraft.runtime.extension import extension_of
-    from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
     from geraft.runtime.startup.app_check import AppCheck
     from geraft.storage.base import Identity, new_store_id
 
@@ -371,19 +365,16 @@ def fill_directory(
     app, store = make_app_and_storage(storage, directory, "full", factory)
     if not hasattr(app, "databases_directory") and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
         raise _missing_class(class_name_in(moment.chunks()))
-    app.keep_beside(store.snapshots_path)
-    adapters = SimpleAdapters(app)
-    wrapped = WrappedSnapshots(app, store, adapters)
-    with adapters.loading(), contextlib.ExitStack() as stack:
+    place_snapshots(app, store)
+    with contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))
         checks.before_loading(app)
         with progress_bar("copying the state", kept.size_bytes) as show:
             app.save_snapshot(counted(moment.chunks(), show), kept.index)
-            wrapped.check(kept.index)
         with explain_state_errors(without_secrets(source)), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:
-            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry, adapters, wrapped, checks)
+            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry, checks)
             origin = f"{moment.cluster_id} at {kept.last_entry.term}.{kept.index}"  # logs may end differently
         checks.after_loading(app, kept.index)
     time = time_in_session_table(kept.sessions)

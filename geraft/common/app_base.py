@@ -44,13 +44,18 @@ def is_app(value: object) -> bool:
     return issubclass(type(value), AppBase)
 
 
-def apps_in(outer: object) -> list[Any]:
-    """Return the app, and all apps that it holds in its attributes, directly or through other apps."""
+def apps_in(outer: object, *, opens_containers: bool = False) -> list[Any]:
+    """Return the app, and all apps that it holds in its attributes, directly or through other apps.
+
+    opens_containers: whether to look into attributes that are lists, tuples or dicts, which may hold a large state.
+    """
     found = [outer]
     for app in found:
-        for held in list(getattr(app, "__dict__", {}).values()):
-            if is_app(held) and not any(held is known for known in found):
-                found.append(held)
+        for value in list(getattr(app, "__dict__", {}).values()):
+            is_opened = opens_containers and type(value) in (list, tuple, dict)
+            for held in (value.values() if type(value) is dict else value) if is_opened else [value]:
+                if is_app(held) and not any(held is known for known in found):
+                    found.append(held)
     return found
 
 

@@ -6,6 +6,8 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, TypedDict
 
+from geraft.app import RaftApp
+from geraft.common.app_base import apps_in
 from geraft.errors import ConfigError
 from geraft.names import (
     WILDCARD_HOSTS,
@@ -20,9 +22,9 @@ from geraft.names import (
 )
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
+from geraft.simple import SimpleAdapter
 
 if TYPE_CHECKING:
-    from geraft.app import RaftApp
     from geraft.storage.base import RaftStorage
 
 
@@ -79,13 +81,23 @@ def checked_arguments(
 
 def place_snapshots(app: RaftApp, storage: RaftStorage) -> None:
     """Let the app keep its snapshots beside the log. Raises ConfigError if they would be less durable than the log."""
-    app.keep_beside(storage.snapshots_path)
+    for wrapper in filter(_declares_durable_snapshots, apps_in(app)):
+        for held in apps_in(wrapper, opens_containers=True):
+            if isinstance(held, SimpleAdapter):
+                held.leave_snapshots_to_wrapper()
+    if storage.snapshots_path or not storage.durable:  # "" would allow snapshots in memory
+        app.keep_beside(storage.snapshots_path)
     storage.keep_for_itself(app.snapshots_directory)
     if storage.durable and not app.durable_snapshots:
         raise ConfigError(
             "the log is on disk but the snapshots are in memory, so a restart would lose the state: use"
             " to_raft_app(app), which stores snapshots beside the log, or pass it a FileRepository(directory)"
         )
+
+
+def _declares_durable_snapshots(app: object) -> bool:
+    """Return whether the app's class sets durable_snapshots to True, instead of inheriting or forwarding it."""
+    return any(vars(kind).get("durable_snapshots") is True for kind in type(app).__mro__ if kind is not RaftApp)
 
 
 def _seeds(

@@ -42,6 +42,8 @@ def open_empty(app: RaftApp) -> Callable[[], None]:
     """
     if not isinstance(app, DiskRaftApp):
         return extension_of(app).on_stop
+    if not app.durable_snapshots:
+        app.keep_beside("")  # as for a log in memory
     if app.open():
         app.close()
         raise ConfigError(

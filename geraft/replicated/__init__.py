@@ -12,7 +12,6 @@ seeded_dict.py       a dict that no choice of keys makes slow
 background_work.py   pauses for side work, so that writes are not delayed
 costly_commands.py   commands that the leader applies first, because they may exhaust the nodes
 unknown_commands.py  handling of commands that the app does not know
-simple_adapter.py    what a node needs from the adapter of a SimpleRaftApp to make snapshots
 fetch_need.py        the disk space that an app needs for a fetched snapshot
 space_needs.py       how much free disk space a command needs
 """

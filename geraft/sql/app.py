@@ -22,7 +22,7 @@ from geraft.app import DiskRaftApp, LogTime, MakeSnapshot
 from geraft.common.level_rules import RULES
 from geraft.common.logs import Logger
 from geraft.common.scratch_directory import ScratchDirectory
-from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
+from geraft.errors import ConfigError, ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
@@ -131,6 +131,8 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
 
     def __init__(self) -> None:
         self.path = ""
+        self.durable_snapshots = False
+        self._is_placed = False
         self._temporary: ScratchDirectory | None = None
         self._repository: FileRepository | None = None
         self._time = LogTime()
@@ -142,10 +144,13 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
     # The file
 
     def keep_beside(self, path: str) -> None:
+        self._is_placed, self.durable_snapshots = True, bool(path)
         self.snapshots_directory = path
         self.path = data_path(path) if path else ""
 
     def open(self) -> Mapping[str, bytes]:
+        if not self._is_placed:
+            raise ConfigError("the DatabaseApp has no place for its files: its wrapper must pass keep_beside() on")
         if not self.path:
             self._temporary = ScratchDirectory(prefix="geraft-sql-")
             self.keep_beside(os.path.join(self._temporary.name, "snapshots"))

@@ -415,6 +415,7 @@ class _Replica:
         if isinstance(made, SimpleRaftApp):
             self._repository = MemoryRepository()
             self.app: RaftApp = to_raft_app(made, self._repository)
+            self.app.keep_beside("")
         elif isinstance(made, RaftApp):
             self.app = made
             self._directory = tempfile.TemporaryDirectory(dir=directory)  # deleted with this replica

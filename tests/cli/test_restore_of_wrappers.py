@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -17,10 +15,10 @@ pytestmark = pytest.mark.slow
 
 
 class Box(SimpleRaftApp):
-    """Holds the last command. The command b"clear" empties it, and so its snapshot."""
+    """Holds the last command."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
-        self.content = b"" if request == b"clear" else request
+        self.content = request
         return b""
 
     def process_read(self, request: bytes) -> bytes:
@@ -33,7 +31,7 @@ class Box(SimpleRaftApp):
         self.content = snapshot or b""
 
 
-class InList(RaftApp):
+class InList(RaftApp, name="box"):
     """Holds its app in a list, which keep_beside() does not reach."""
 
     def __init__(self) -> None:
@@ -70,7 +68,7 @@ class Placed(InList):
 
 
 class Sharing(Placed):
-    """Has a second app, which is the first to store other bytes in the same directory."""
+    """Has a second app, which stores other bytes in the same directory."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -81,12 +79,14 @@ class Sharing(Placed):
         self.second.keep_beside(path)
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
-        self.second.save_snapshot([b"other"], snapshot_index)
         super().save_snapshot(chunks, snapshot_index)
+        self.second.save_snapshot([b"other"], snapshot_index)
 
 
 class Encrypting(InList):
     """Stores its snapshots by itself, with reversed bytes, and reads them from the memory of its app."""
+
+    durable_snapshots = True
 
     def keep_beside(self, path: str) -> None:
         self.path = path
@@ -121,9 +121,7 @@ class Site:
         return ["restore", str(self.path / "monday.geraft"), *place, "--app", f"{__name__}:{kind.__name__}"]
 
 
-@pytest.mark.parametrize(
-    ("later", "uses_log", "content"), [(b"later", False, b"saved"), (b"later", True, b"later"), (b"clear", True, b"")]
-)
+@pytest.mark.parametrize(("later", "uses_log", "content"), [(b"later", False, b"saved"), (b"later", True, b"later")])
 def test_rule_44_restored_wrapper_has_its_state(tmp_path: Path, later: bytes, uses_log: bool, content: bytes) -> None:
     site = Site(tmp_path, Placed, later)
     done = run_here(*site.restore_command(Placed), *(["--log", str(tmp_path / "old")] if uses_log else []))
@@ -133,18 +131,13 @@ def test_rule_44_restored_wrapper_has_its_state(tmp_path: Path, later: bytes, us
         assert node.read(b"") == content
 
 
-def test_restore_warns_of_a_wrapper_that_may_lose_its_snapshot(tmp_path: Path) -> None:
-    site = Site(tmp_path, InList, b"clear")
-    command = [sys.executable, "-m", "geraft", *site.restore_command(InList), "--log", str(tmp_path / "old")]
-    done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
-    assert "only in memory" in done.stderr
-
-
-def test_rule_44_restore_refuses_apps_that_need_the_same_file(tmp_path: Path) -> None:
-    done = run_here(*Site(tmp_path, Placed, b"later").restore_command(Sharing))
+@pytest.mark.parametrize(("kind", "reason"), [(InList, "has no durable place"), (Sharing, "shares the place")])
+def test_rule_44_restore_refuses_a_snapshot_that_the_start_would_lack(
+    tmp_path: Path, kind: type[RaftApp], reason: str
+) -> None:
+    done = run_here(*Site(tmp_path, Placed, b"later").restore_command(kind))
     assert done.returncode != 0
-    assert "give each app a directory" in done.stderr
+    assert reason in done.stderr
     assert not list((tmp_path / "new").rglob("log.db"))
 
 

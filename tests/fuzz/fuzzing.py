@@ -527,6 +527,7 @@ def query_object(data: bytes) -> None:
 def database() -> DatabaseApp:
     """Return one database for all inputs, as creating it takes time. Each entry must leave it usable."""
     app = DatabaseApp()
+    app.keep_beside("")
     app.open()
     app.install_snapshot(None)
     atexit.register(app.close)

@@ -140,6 +140,7 @@ from geraft.sql.app import DatabaseApp
 
 tempfile.tempdir = sys.argv[1]
 app, stores = DatabaseApp(), PageStores("", set)
+app.keep_beside("")
 app.open()
 stores.get("default").publish()
 if os.fork() == 0:

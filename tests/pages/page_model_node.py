@@ -272,7 +272,7 @@ def _empty_structures() -> list[bytes]:
     app: Any = to_raft_app(ObjectApp(Structures))
     app.install_snapshot(None)
     app.feature_level_raised(FEATURE_LEVEL)
-    return list(app.begin_chunks(1)())
+    return list(app.begin_chunks()())
 
 
 def _recount(reader: MapReader) -> Counter[int]:

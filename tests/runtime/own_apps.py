@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from runtime_parts import QUICK
 
@@ -66,42 +65,6 @@ class Wrapper(RaftApp):
 class CopyingWrapper(Wrapper):
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None] | None:
         return self.inner.copy_snapshot(snapshot_index)
-
-
-class Proxy:
-    """Hides an app from a search of the wrapper's attributes."""
-
-    def __init__(self, app: RaftApp) -> None:
-        self._apps = [app]
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._apps[0], name)
-
-
-class HidingWrapper(Wrapper):
-    def __init__(self, inner: RaftApp) -> None:
-        super().__init__(cast("RaftApp", Proxy(inner)))
-
-    def keep_beside(self, path: str) -> None:
-        self.inner.keep_beside(path)
-
-
-def in_another_thread(call: Callable[..., Any], *arguments: object) -> Any:
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(call, *arguments).result()
-
-
-class PooledWrapper(Wrapper):
-    """Changes the state of its app in other threads."""
-
-    def process_write(self, request: bytes, entry_index: int) -> Any:
-        return in_another_thread(self.inner.process_write, request, entry_index)
-
-    def install_snapshot(self, snapshot_index: int | None) -> None:
-        in_another_thread(self.inner.install_snapshot, snapshot_index)
-
-    def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
-        in_another_thread(self.inner.save_snapshot, list(chunks), snapshot_index)
 
 
 class Unfinished(RaftApp):

@@ -21,7 +21,6 @@ from geraft.errors import SnapshotFailed, StorageCorrupt, StorageFailed
 from geraft.replicated.cluster_state import ClusterState, commands_for_app
 from geraft.replicated.encoding import encode_session_write
 from geraft.replicated.sessions import SessionLimits, open_session_command
-from geraft.replicated.simple_adapter import SimpleAdapters
 from geraft.runtime.applying.applier import AppliedStateRequest
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.log_io import ForgetSnapshot
@@ -80,9 +79,7 @@ class Desk:
         self.applied = 0
         self.answer_at_once = True
         self.after_writes: Callable[[Callable[[], None]], object] = lambda then: then()
-        self.applier = SimpleNamespace(
-            queue=SimpleNamespace(put=self.request_applied_state), state_error="", adapters=SimpleAdapters()
-        )
+        self.applier = SimpleNamespace(queue=SimpleNamespace(put=self.request_applied_state), state_error="")
         self.snapshot_manager = SnapshotManager(
             self.app,
             NodeExtension(),

@@ -146,8 +146,10 @@ MUTATIONS = (
         13,
         "a copy is stored while its write is being applied",
         "simple.py",
-        "            self._copies[entry_index] = self._copy(entry_index)",
-        "            self.copy_snapshot(entry_index)()",
+        "        return answer if isinstance(answer, tuple) else (answer, _NO_SNAPSHOT)",
+        "        if isinstance(answer, tuple) and answer[1] is MakeSnapshot.COPY:\n"
+        "            self.copy_snapshot(entry_index)()\n"
+        "        return answer if isinstance(answer, tuple) else (answer, _NO_SNAPSHOT)",
     ),
     Mutation(
         4,

@@ -96,9 +96,6 @@ class SnapshotMaker:
     def on_fetch_started(self, index: int) -> None:
         """The app is about to store a snapshot of the leader."""
 
-    def check_fetched(self, index: int) -> None:
-        """The app has stored that snapshot. Raises if a restart could not use it."""
-
     def discard(self, index: int, *, fetched: bool) -> None:
         """The fetched snapshot will not be used, so the part that the app has stored can be deleted."""
 

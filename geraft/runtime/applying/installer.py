@@ -11,7 +11,6 @@ from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.core.snapshots import Snapshot
 from geraft.errors import Refused, StorageCorrupt, StorageForeign
-from geraft.replicated.simple_adapter import SimpleAdapters
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.batches import BatchApplier
 from geraft.runtime.applying.callbacks import NodeLinks
@@ -44,7 +43,6 @@ class Installer:
         self,
         app: RaftApp,
         *,
-        adapters: SimpleAdapters,
         app_disk: AppDisk | None,
         batches: BatchApplier,
         progress: Progress,
@@ -57,7 +55,6 @@ class Installer:
         label: str,
     ) -> None:
         self._app = app
-        self._adapters = adapters
         self._app_disk = app_disk
         self._batches = batches
         self._progress = progress
@@ -115,11 +112,10 @@ class Installer:
     def _replace_state(self, snapshot: Snapshot) -> None:
         """Make one attempt to install the snapshot. After a failure, the state may be neither the old nor the new."""
         try:
-            with self._adapters.loading():
-                if self.room is None:
-                    self._app.install_snapshot(snapshot.index)
-                else:
-                    self.room.install(snapshot, self._pause)
+            if self.room is None:
+                self._app.install_snapshot(snapshot.index)
+            else:
+                self.room.install(snapshot, self._pause)
             self._recent.forget()
             self._batches.restore(snapshot.sessions)
         except BaseException as error:
@@ -135,9 +131,7 @@ class Installer:
         """
         self._links.snapshots.on_fetch_started(fetch.last_entry.index)
         try:
-            with self._adapters.loading():
-                snapshot = fetch.save(partial(self._save, fetch))
-            self._links.snapshots.check_fetched(snapshot.index)
+            snapshot = fetch.save(partial(self._save, fetch))
         except Exception as error:
             self._links.snapshots.discard(fetch.last_entry.index, fetched=True)
             if isinstance(error, FetchCancelled):

@@ -2,7 +2,6 @@
 
 snapshot_manager    makes snapshots by copy or fold
 empty_snapshots     rejects the snapshot of an app that has stored nothing
-wrapped_snapshots   checks that a restart would keep the snapshot of a wrapper
 last_snapshot       the snapshot that a node makes as it stops, if its app's code may be edited
 snapshot_catalogue  which snapshots exist, are readable, and may be deleted
 snapshot_fetch      a snapshot that streams from the leader into the app

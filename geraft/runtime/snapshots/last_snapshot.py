@@ -44,9 +44,8 @@ def make_last_snapshot(parts: NodeComponents) -> None:
         if store is None or not parts.store_opener.is_open:
             return
         store()
-        with catalogue.wrapped.checking(index):
-            size_bytes, checksum = catalogue.measure(index)
-            check_not_empty(parts.app, applier.adapters.all(), index, size_bytes)
+        size_bytes, checksum = catalogue.measure(index)
+        check_not_empty(parts.app, size_bytes, is_requested=False)
     except Exception as error:
         log.warning("%s stops without a snapshot, so its next start applies the log again: %s", parts.label, error)
         return

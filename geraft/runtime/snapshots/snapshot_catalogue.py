@@ -24,7 +24,6 @@ from geraft.errors import (
     StorageForeign,
 )
 from geraft.runtime.extension import NodeExtension
-from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
 from geraft.storage.base import StoredState
 from geraft.storage.disk import REPLACEMENT_ADVICE, is_disk_full
 from geraft.threads.native import native_lock, start_native_thread
@@ -47,7 +46,6 @@ class SnapshotCatalogue:
     forget: a callback that removes a snapshot's record from the store, and then calls forgotten().
     found_damaged: a callback that is called once for each snapshot that turns out to be unreadable while the node runs.
     failed: a callback that is called for each snapshot that is unreadable at the start.
-    wrapped: the checks for an app that wraps others.
     damaged: the errors of unreadable snapshots, by index.
     unrecorded: the indexes of new snapshots that the store is about to record.
     spared: the indexes of stored snapshots that may belong to another log, and must not be deleted.
@@ -57,14 +55,12 @@ class SnapshotCatalogue:
         self,
         app: RaftApp,
         extension: NodeExtension,
-        wrapped: WrappedSnapshots,
         *,
         forget: Callable[[int], None],
         found_damaged: Callable[[Snapshot, Exception], None],
         failed: Callable[[int, Exception], None],
     ) -> None:
         self._app = app
-        self.wrapped = wrapped
         self._extension = extension
         self._forget = forget
         self._found_damaged = found_damaged
@@ -73,7 +69,6 @@ class SnapshotCatalogue:
         self._recorded: dict[int, Snapshot] = {}
         self.damaged: dict[int, str] = {}
         self._in_use: Counter[int] = Counter()
-        self._fallbacks: set[int] = set()  # indexes that stay because a restart may lose the newer snapshots
         self._forgetting: set[int] = set()
         self._forgotten: set[int] = set()  # indexes that wait for their deletion
         self.unrecorded: set[int] = set()
@@ -199,16 +194,10 @@ class SnapshotCatalogue:
 
     def collect(self) -> None:
         """Remove all snapshots from the catalogue except the two newest readable ones. Does nothing until two are
-        readable. A damaged snapshot stays until a newer one is readable, as the replay up to it may still fail.
-
-        If a restart may lose a wrapper's new snapshots, those from before stay too (docs/internals/hazards.md, rule
-        44).
-        """
+        readable. A damaged snapshot stays until a newer one is readable, as the replay up to it may still fail."""
         with self._guard:
-            if self.wrapped.keeps_log and not self._fallbacks:
-                self._fallbacks = set(self._sound())
             kept = self._sound()[-SNAPSHOTS_KEPT:]
-            others = sorted(self._recorded.keys() - set(kept) - self._fallbacks) if len(kept) == SNAPSHOTS_KEPT else []
+            others = sorted(self._recorded.keys() - set(kept)) if len(kept) == SNAPSHOTS_KEPT else []
             # A snapshot that replaces a damaged one of the same index is about to be recorded: both would be forgotten.
             busy = self._forgetting | {index for index in others if self._in_use[index] or self._may_be_recorded(index)}
             outdated = [index for index in others if index not in busy and index < kept[-1]]
@@ -374,7 +363,6 @@ class SnapshotCatalogue:
                     error.add_note(f"The app can't load {advice}.")
                 raise
             chosen = snapshot
-            self.wrapped.note_start(snapshot.index)
             break
         if chosen is None:
             if state.base.index > 0:

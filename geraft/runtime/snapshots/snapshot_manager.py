@@ -30,7 +30,7 @@ from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
-from geraft.runtime.snapshots.wrapped_snapshots import WrappedSnapshots
+from geraft.simple import SimpleAdapter, overrides_fold
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.pool import ThreadPool
@@ -125,16 +125,14 @@ class FoldWork(NamedTuple):
 
     waiting: the callers that asked for the snapshot.
     by_growth: whether the snapshot was triggered only by the size of the log, and not by a request.
-    copies: the results of SimpleAdapter._copy_for_fold. None if no copy was made because the snapshot existed.
-    adopted_count: SimpleAdapters.adopted_count before those copies were made.
+    may_copy: whether the app was asked for a copy first.
     """
 
     snapshot_index: int
     sessions: bytes
     waiting: tuple[Waiter, ...]
     by_growth: bool
-    copies: Sequence[contextlib.AbstractContextManager[None]] | None = ()
-    adopted_count: int = 0
+    may_copy: bool
 
 
 class DeleteWork(NamedTuple):
@@ -179,7 +177,6 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     ) -> None:
         super().__init__("geraft snapshots", on_crash, pool)
         self._app = app
-        self._adapters = applier.adapters
         self._extension = extension
         self._storage = storage
         self._applier = applier
@@ -190,7 +187,6 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self.catalogue = SnapshotCatalogue(
             app,
             extension,
-            WrappedSnapshots(app, storage, applier.adapters),
             forget=self._forget,
             found_damaged=self._found_damaged,
             failed=self._report_failure,
@@ -208,6 +204,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._begun_at_bytes: dict[int, int] = {}  # its values at the unrecorded snapshots, by index; needs the guard
         self._covered_bytes = 0  # the part of _applied_bytes that the newest snapshot covers
         self._is_folding = False
+        self._cannot_fold = needs_copied_snapshots(app) or (
+            isinstance(app, SimpleAdapter) and not overrides_fold(app.app)
+        )
         self._is_unsupported = False  # whether the app has turned out to make no snapshots
         self._due_bytes = math.inf  # growth that starts the next one
         self.has_oversized_spare = False  # whether the state has shrunk, so that another snapshot frees much space
@@ -255,8 +254,6 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     @property
     def may_compact(self) -> bool:
         """Whether the node has a snapshot that may replace the log, or is going to make one."""
-        if self.catalogue.wrapped.keeps_log:
-            return False
         return self.newest is not None or (self.is_automatic and not self._is_unsupported)
 
     @property
@@ -374,9 +371,6 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
         self.catalogue.on_fetch_started(index)
 
-    def check_fetched(self, index: int) -> None:
-        self.catalogue.wrapped.check(index)
-
     def discard(self, index: int, *, fetched: bool) -> None:
         """Delete a snapshot that will not be recorded. fetched: whether it was fetched from the leader, completely or
         in part."""
@@ -411,10 +405,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def fold(self) -> None:
         """Make a snapshot from an older snapshot and the commands in the log (a fold). Only one fold runs at a time.
 
-        A fold passes neither log times nor feature levels to the app. If the app uses either, its state is copied
-        instead. So is the state of a SimpleRaftApp without a fold() of its own (docs/internals/hazards.md, rule 44).
+        If the app can't fold, its state is copied instead.
         """
-        self._ask(None, may_copy=needs_copied_snapshots(self._app) or bool(self._adapters.without_own_fold()))
+        self._ask(None, may_copy=self._cannot_fold)
 
     def make(self, waiter: Waiter | None = None) -> None:
         """Make a snapshot of the applied state, by a copy if the app supports that. The waiter gets its index."""
@@ -475,19 +468,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             if may_copy and self._copy_now(index, sessions, waiting, by_growth):
                 return
             self._note_begun(index)
-            adopted_count = self._adapters.adopted_count
-            work = FoldWork(index, sessions, waiting, by_growth, self._copy_for_fold(index), adopted_count)
+            work = FoldWork(index, sessions, waiting, by_growth, may_copy)
             # A fold reads from the store, which may still be writing the last applied entries.
             self._log_writer.queue.put(lambda: self.queue.put(work))
 
         self._request_applied_state(take_state)
-
-    def _copy_for_fold(self, index: int) -> list[contextlib.AbstractContextManager[None]] | None:
-        """Return the value of FoldWork.copies. On the applier's thread."""
-        adapters = self._adapters.without_own_fold()
-        if adapters and any(self.catalogue.is_recorded_or_pending(index)):
-            return None
-        return [adapter._copy_for_fold(index) for adapter in adapters]
 
     def _request_applied_state(self, take_state: Callable[[int, bytes], None]) -> None:
         """Have take_state called on the applier's thread, between two entries.
@@ -635,9 +620,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         The snapshot is read in the same way as when it is sent to a follower.
         """
         try:
-            with self.catalogue.wrapped.checking(index):
-                size_bytes, checksum = self.catalogue.measure(index)
-                check_not_empty(self._app, self._adapters.all(), index, size_bytes, by_growth=by_growth)
+            size_bytes, checksum = self.catalogue.measure(index)
+            check_not_empty(self._app, size_bytes, is_requested=not by_growth)
         except Exception as error:
             self.failed(index, error, by_growth=by_growth)
             self.catalogue.delete(index)
@@ -650,49 +634,33 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._assign_index(index, work.waiting)
         if self._exists_already(index):
             return
-        if work.copies is None:  # the existing snapshot was discarded or found damaged meanwhile
-            self._answer_waiters(index, discarded=True)
-            return
-        old = None
+        newest = self.newest
         try:
-            if needs_copied_snapshots(self._app):
-                raise NotImplementedError(
-                    "the app defines time_passed() or feature_level_raised(), but fold_snapshot() receives neither"
-                    " times nor feature levels: implement copy_snapshot()"
-                )
-            with contextlib.ExitStack() as stack:
-                for copy in work.copies:
-                    stack.enter_context(copy)
-                old = self.catalogue.newest_checked(stack)
-                requests = LoggedCommands(self._storage, old, index)
-                self._app.fold_snapshot(old.index if old is not None else None, requests, index)
+            self.store_fold(index)
         except Exception as error:
-            self._adapters.adopt_from(error)
-            if self._repeat_if_incomplete(work):
-                return
-            newest = self.newest
-            if newest is not None and newest is not old:
-                log.info("the fold up to %d was superseded by snapshot %d", index, newest.index)
+            self.catalogue.delete(index)
+            if isinstance(error, NotImplementedError) and not work.may_copy:
+                self._cannot_fold = True
+                self.fold()
+            elif self.newest_index > (newest.index if newest is not None else 0):
+                log.info("the fold up to %d was superseded by snapshot %d", index, self.newest_index)
                 self._answer_waiters(index, discarded=True)
             else:
                 self.failed(index, error, by_growth=work.by_growth)
-            self.catalogue.delete(index)
-            return
-        if not self._repeat_if_incomplete(work):
+        else:
             self._measure(index, work.sessions, work.by_growth)
 
-    def _repeat_if_incomplete(self, work: FoldWork) -> bool:
-        """Discard a fold that has lacked the copy of an adapter, and ask for a new snapshot. Return whether it has."""
-        if work.adopted_count == self._adapters.adopted_count:
-            return False
-        self.catalogue.delete(work.snapshot_index)
-        with self._guard:
-            waiting = self._wanted.pop(work.snapshot_index, [])
-        for waiter in waiting:
-            self.make(waiter)
-        if not waiting:
-            self._ask(None, may_copy=True, by_growth=work.by_growth)
-        return True
+    def store_fold(self, index: int) -> None:
+        """Let the app fold the stored entries up to the index. Blocks, and raises the errors of the app."""
+        if needs_copied_snapshots(self._app):
+            raise NotImplementedError(
+                "the app defines time_passed() or feature_level_raised(), but fold_snapshot() receives neither"
+                " times nor feature levels: implement copy_snapshot()"
+            )
+        with contextlib.ExitStack() as stack:
+            old = self.catalogue.newest_checked(stack)
+            requests = LoggedCommands(self._storage, old, index)
+            self._app.fold_snapshot(old.index if old is not None else None, requests, index)
 
     def _exists_already(self, index: int) -> bool:
         """Whether a snapshot of index is recorded or about to be, so that none has to be made.

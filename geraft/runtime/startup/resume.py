@@ -63,16 +63,15 @@ def restore_app(
 
     Return the newest snapshot that is not newer than the restored state.
     """
-    with applier.adapters.loading():
-        skipped = extension.before_restore(state, partial(read_log, storage))
-        if applier.resume_from_app_disk(state):
-            return snapshot_manager.keep(state)
-        if not skipped and (resumed := extension.resume(state, partial(read_log, storage))):
-            applier.resume_after(resumed.last_index, resumed.sessions)
-            snapshot = snapshot_manager.keep(state)
-            snapshot_manager.schedule_first(resumed.log_bytes)
-            return snapshot
-        snapshot = snapshot_manager.recover(state, skipped)
+    skipped = extension.before_restore(state, partial(read_log, storage))
+    if applier.resume_from_app_disk(state):
+        return snapshot_manager.keep(state)
+    if not skipped and (resumed := extension.resume(state, partial(read_log, storage))):
+        applier.resume_after(resumed.last_index, resumed.sessions)
+        snapshot = snapshot_manager.keep(state)
+        snapshot_manager.schedule_first(resumed.log_bytes)
+        return snapshot
+    snapshot = snapshot_manager.recover(state, skipped)
     snapshot_manager.schedule_first()
     applier.resume_from_snapshot(snapshot)
     return snapshot
