@@ -132,7 +132,8 @@ class OpenedNode(NodeMethods):
     counts as another cluster, unless this data directory was restored or recovered with it. A call is not retried if
     every known address leads to the other cluster, and that cluster has a node with this node's id. So that the
     clusters can be told apart, the node writes the identity of its log store to the file *.identity beside the log at
-    each start.
+    each start. A process that attaches to a copy of a data directory gets WrongCluster too, until the node has run in
+    that copy as a member of the cluster.
 
     A receiver that is connected with this object as `sender` gets the node's signals, wherever the node runs. In an
     attached process (one that does not run the node itself), signals have the OpenedNode as their sender, and one

@@ -12,6 +12,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.storage.base import Identity, RaftStorage
 from geraft.storage.disk import DiskStorage
 from geraft.storage.identity_file import read_identity
+from geraft.storage.origin_file import is_copy
 from geraft.storage.store_lock import holder_of, is_held
 
 
@@ -22,6 +23,8 @@ class StoreBinding(Binding):
     At first, the binding has only the store's own ids. It accepts a server with the same cluster id whose configuration
     names this store. From each accepted server, it adds the birth and the store ids of the other members. It then
     accepts the servers with that birth or, while one of the two births is unknown, those that name any of these stores.
+
+    In a copy of a directory, it accepts only a node that runs in that copy.
 
     id: the id of the store's node, if the node's address is fixed. If a rejected server answers with this id, the
     client stops retrying.
@@ -39,6 +42,12 @@ class StoreBinding(Binding):
 
     def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
         self._reload_own_ids()
+        if self._disk is not None and is_copy(self._disk.path) and not self._own_node_listens_at(address):
+            raise self._rejection(
+                answer,
+                f"{self._place} is in a copy of a data directory, so it does not call {address}: open the original. If"
+                " the copy replaces the original, start its node. For a second cluster, restore a backup",
+            )
         if self._runs_in_copy(answer):
             raise self._rejection(
                 answer,

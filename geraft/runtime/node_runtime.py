@@ -38,6 +38,7 @@ from geraft.runtime.startup.store_validator import StoreValidator
 from geraft.runtime.startup.vote_deferral import VoteDeferral
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.newcomer_mark import DeferralMark, LearnerMark, NewcomerMark, SupersededMark
+from geraft.storage.origin_file import record_first_origin, record_origin
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import monotonic, native_ident
@@ -56,6 +57,7 @@ from geraft.transport.transport import Transport
 log = Logger(__name__)
 
 ADDRESS_POLL_SECONDS = 0.5
+ORIGIN_POLL_SECONDS = 0.02
 RESOLVE_SECONDS = 10.0
 """Time limit for resolving the address to listen on."""
 
@@ -75,6 +77,7 @@ class NodeRuntime:
     ticker: Ticker
     _mark: NewcomerMark
     _is_newcomer: bool
+    _runs_in_copy = False
     _deferral: VoteDeferral
 
     def __init__(
@@ -179,6 +182,9 @@ class NodeRuntime:
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
         self._validate_store(start)
+        if self._has_address_file:
+            record = partial(record_first_origin, parts.storage.path)
+            self._runs_in_copy = not writer.run(record, start.left(), start.too_long("recording the directory"))
         if parts.storage.socket_path:
             self.transport.listen_unix(parts.storage.socket_path)
         start.left()
@@ -407,6 +413,16 @@ class NodeRuntime:
                 parts.log_writer.queue.put(partial(save_addresses, parts.storage.path, known))
             gevent.sleep(ADDRESS_POLL_SECONDS)
 
+    def _adopt_directory(self) -> None:
+        """Make a copied directory the original, once a leader counts this node as the member. Runs in its own greenlet.
+
+        The start is too early for that, because the node of the original may still run.
+        """
+        parts = self.parts
+        while not parts.raft.store_membership.is_counted:
+            gevent.sleep(ORIGIN_POLL_SECONDS)
+        parts.log_writer.queue.put(partial(record_origin, parts.storage.path))
+
     def _seek_moved(self) -> None:
         """Look for members that have moved. Runs in its own greenlet."""
         raft, transport = self.parts.raft, self.transport
@@ -431,6 +447,8 @@ class NodeRuntime:
             workers.append(self._watch_loopback)
         if self._has_address_file:
             workers.append(self._record_addresses)
+        if self._runs_in_copy:
+            workers.append(self._adopt_directory)
         if self._moved.addresses:
             workers.append(self._seek_moved)
         for run in workers:

@@ -23,6 +23,7 @@ peeking.py         the names of the stores, and the id of a node, without the co
 ownership.py       keeps a store usable for its owner while root or another user has it open
 store_lock.py      lock files and claims: one process per store
 identity_file.py   a copy of a store's identity, for other processes
+origin_file.py     the directory in which a node has run, which tells it from a copy
 app_record.py      the name of the app that runs on a log
 defaults_record.py  the defaults that the node has given to added fields
 lease_file.py      the node's read lease, for other processes

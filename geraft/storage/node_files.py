@@ -26,7 +26,17 @@ STORE_SUFFIXES = (
     "-shm",
 )
 """Suffixes that are added to the path of a log to name the other files of its store."""
-TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".lease.sock", ".clock", ".commit", ".processes", ".addresses")
+TRANSIENT_SUFFIXES = (
+    "-journal",
+    ".sock",
+    ".lease",
+    ".lease.sock",
+    ".clock",
+    ".commit",
+    ".processes",
+    ".addresses",
+    ".origin",
+)
 """Suffixes of further files beside a log, which hold none of its data."""
 RESTORING = ".restoring"
 """Subdirectory of a data directory that exists from the first step of a restore until the log is in place."""

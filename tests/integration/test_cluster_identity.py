@@ -32,6 +32,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.security.secret import SecretTls, new_secret
 from geraft.sites import Site
+from geraft.storage.origin_file import is_copy
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.hub import acquire_client_hub, release_hub
 from geraft.threads.native import monotonic
@@ -434,11 +435,79 @@ def test_rule_22_directory_calls_no_other_cluster_at_its_address(machine: Machin
 def test_directory_does_not_call_the_original_of_which_it_is_a_copy(machine: Machine) -> None:
     machine.run("original").stop()
     shutil.copytree(machine.path / "original", machine.path / "copy", ignore=shutil.ignore_patterns("*.sock"))
+    (machine.path / "copy" / "log.db.origin").unlink()  # release 0.8.0 writes no such file
     Path(storage_in(machine.path / "copy").lock_path).write_text("1\n")  # another process starts the node there
     original = machine.run("original")
     copy = machine.open("copy", role="attach")
     refused(lambda: copy.apply(WRITE, SHORT))
     assert value_in(original) is None
+
+
+def three_with_stores(machine: Machine) -> tuple[dict[str, str], list[OpenedNode]]:
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    nodes = [machine.open(id, members, id) for id in members]
+    for node in nodes:
+        wait_until("the stores of all members", lambda: all(one.store_id for one in node.cluster_info().members))  # noqa: B023  # called at once
+        node.read(READ, timeout_seconds=20)
+    return members, nodes
+
+
+def copy_directory(source: Path, target: Path) -> None:
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.sock", "*.new", "*-new"))
+
+
+def test_rule_22_copy_of_a_directory_calls_no_member(machine: Machine) -> None:
+    """The lock file of the copy names the process and the address of the original's node."""
+    members, (n1, _, n3) = three_with_stores(machine)
+    copy_directory(machine.path / "n3", machine.path / "copy")
+    copy = machine.open("copy", members, "n3", role="attach")
+    error = refused(lambda: copy.apply(WRITE, 20))
+    assert error.is_final and "is in a copy of a data directory" in str(error)
+    refused(lambda: copy.read(READ, "stale", SHORT))
+    client = Site(str(machine.path / "copy"), kv.KeyValueApp, members=members).client(SHORT, None)
+    assert client is not None
+    with client:
+        refused(lambda: client.apply(WRITE))
+    n3.stop()
+    refused(lambda: copy.apply(WRITE, SHORT))
+    assert value_in(n1) is None
+
+
+def test_rule_22_node_that_fails_in_a_copy_does_not_make_it_the_original(machine: Machine) -> None:
+    members, (n1, _, _) = three_with_stores(machine)
+    copy_directory(machine.path / "n3", machine.path / "copy")
+    with pytest.raises(GeraftError, match="copy"):
+        machine.open("copy", members, "n3", listen=machine.address).apply(WRITE, 20)
+    copy = machine.open("copy", members, "n3", role="attach")
+    refused(lambda: copy.apply(WRITE, SHORT))
+    assert value_in(n1) is None
+
+
+def test_rule_22_copy_becomes_the_original_once_its_node_is_a_member(machine: Machine) -> None:
+    members, (n1, n2, n3) = three_with_stores(machine)
+    for node in (n1, n2, n3):
+        node.stop()
+    copy_directory(machine.path / "n3", machine.path / "moved")
+    moved = machine.open("moved", members, "n3")
+    attached = machine.open("moved", members, "n3", role="attach")
+    assert attached.status().leader_id == "", "the node in the copy answers before it has a leader"
+    for id in ("n1", "n2"):
+        machine.open(id, members, id)
+    wait_until("the copy is the original", lambda: not is_copy(storage_in(machine.path / "moved").path))
+    moved.stop()
+    attached.session().apply(WRITE, 20)
+    assert value_in(attached) == b"of the caller"
+
+
+def test_renamed_or_linked_directory_and_one_of_an_earlier_release_call_the_other_members(machine: Machine) -> None:
+    members, (_, _, n3) = three_with_stores(machine)
+    n3.stop()
+    (machine.path / "n3").rename(machine.path / "renamed")
+    (machine.path / "link").symlink_to("renamed")
+    for name in ("renamed", "link"):
+        machine.open(name, members, "n3", role="attach").session().apply(WRITE, 20)
+    (machine.path / "renamed" / "log.db.origin").unlink()
+    assert value_in(machine.open("renamed", members, "n3", role="attach")) == b"of the caller"
 
 
 def test_directory_without_a_running_node_calls_the_other_members(machine: Machine) -> None:
