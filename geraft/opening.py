@@ -140,6 +140,7 @@ def open(
     id: the name of the node, which never changes. The default is the id stored in the data directory, or else the id of
     the only member at an address of this machine.
     members: the first members of a new cluster, as addresses by id. Pass the same mapping on each of these members.
+    The cluster is created once all of them run.
     join: addresses of members of an existing cluster to join. Pass it instead of `members`.
     listen, advertise, config, secret, tls, insecure: see RaftNode.
     any_port: if the node's port is in use, move to a free port instead of raising AddressInUse. This applies only to

@@ -142,7 +142,7 @@ class DataOptions:
     "--bootstrap",
     type=MembersParam(),
     default=None,
-    help="Create a cluster of these members. Use the same list for each of them. Ignored on later starts.",
+    help="Create a cluster of these members, once all of them run with the same list. Ignored on later starts.",
 )
 @click.option(
     "--dial",

@@ -39,7 +39,6 @@ class Applicant:
     listed: the members in its settings, including the server itself, as addresses by id.
     has_credentials: whether it has a secret or a certificate.
     identity_in_secret: the identity of the existing cluster for which its secret was made, or UNNAMED; else "".
-    seen_decided: the listed servers that reported in any earlier answer that they belong to a cluster.
     """
 
     id: str
@@ -49,7 +48,6 @@ class Applicant:
     has_secret: bool = False
     has_credentials: bool = False
     identity_in_secret: str = ""
-    seen_decided: frozenset[str] = frozenset()
 
     @property
     def list_id(self) -> str:
@@ -127,20 +125,18 @@ def next_move(own: Applicant, answers: Mapping[str, ServerReport], entered_id: s
 
 
 def _found(own: Applicant, answers: Mapping[str, ServerReport]) -> Move:
-    """Found a cluster if enough servers with the same list are undecided.
+    """Found a cluster if all listed servers are undecided, and have the same list.
 
-    With a secret, all listed servers are needed. Without a secret, a majority is enough.
+    A majority is not enough, because a server that does not answer may hold the data of an existing cluster.
     """
-    if absent := sorted(own.seen_decided - answers.keys()):
-        return Wait(f"{absent[0]} belongs to a cluster, and does not answer at present")
     stores = {id: answer.store_id for id, answer in answers.items() if answer.cluster_id == own.list_id}
     stores[own.id] = own.store_id
-    needed = len(own.listed) if own.has_secret else len(own.listed) // 2 + 1
-    if len(stores) < needed:
+    if len(stores) < len(own.listed):
         others = sorted(answers.keys() - stores.keys())
         return Wait(
             f"{len(stores)} of {len(own.listed)} voters {'answers' if len(stores) == 1 else 'answer'}, and it takes"
-            f" {needed} to found a cluster{''.join(f'; {id} has another list or cluster name' for id in others)}",
+            f" {len(own.listed)} to found a cluster"
+            f"{''.join(f'; {id} has another list or cluster name' for id in others)}",
             others[0] if others else "",
         )
     first = initial_configuration(own.listed)
@@ -180,7 +176,7 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, ServerReport], 
     named = [answer.configuration.members.get(own.id) for answer in informed.values()]
     is_vacant = member is not None and not any(each is not None and each.store_id for each in named)
     if is_vacant and not own.has_secret and cluster_id == own.list_id:
-        return Enter(cluster_id, initial_configuration(own.listed), is_first=True)  # a founder that starts late
+        return Enter(cluster_id, initial_configuration(own.listed), is_first=True)  # the others founded it first
     address = own.listed[own.id]
     is_expected = any(answer.listed.get(own.id) == address for answer in answers.values())
     # The members of a stateful set get the longer list only after the new ones are ready.

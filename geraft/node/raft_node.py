@@ -57,9 +57,10 @@ class RaftNode(NodeMethods):
     listen: the "host:port" to bind. The default is this node's address in the bootstrap list or, later, in the log.
     Port 0 takes a free port.
     bootstrap: the first voters of a new cluster, as a dict of addresses by id. The list must be the same on each of
-    these voters. It creates a cluster only if the log store is empty. If the log store holds state, the list does not
-    change the membership. In that case the list may name the original or the present members, and the node also looks
-    for the members at the listed addresses. The start fails if the list belongs to another cluster.
+    these voters. It creates a cluster only once all listed nodes run, and have empty log stores. If the log store holds
+    state, the list does not change the membership. In that case the list may name the original or the present members,
+    and the node also looks for the members at the listed addresses. The start fails if the list belongs to another
+    cluster.
     cluster_name: a name that distinguishes clusters which are created with equal bootstrap lists.
     join: addresses of members of a cluster to join. If its log store is empty, the node asks to be added, and start()
     returns once the node is a learner that the leader can reach. The node becomes a voter when it has caught up, or

@@ -6,11 +6,11 @@ from broken_package import Mutation
 
 MUTATIONS = (
     Mutation(
-        "a majority founds a cluster in spite of a secret",
+        "a majority founds a cluster without a secret",
         "founding.py",
-        "    needed = len(own.listed) if own.has_secret else",
-        "    needed = len(own.listed) if False else",
-        ("test_rule_21_founding_needs_every_listed_server_with_a_secret_and_else_a_majority",),
+        "    if len(stores) < len(own.listed):",
+        "    if len(stores) < (len(own.listed) if own.has_secret else len(own.listed) // 2 + 1):",
+        ("test_rule_21_founding_needs_every_listed_server",),
     ),
     Mutation(
         "a voter that has acknowledged nothing has no log to catch up with",
@@ -96,13 +96,6 @@ MUTATIONS = (
         " and len(answers) == len(own.listed) - 1)",
         ")",
         ("test_rule_21_empty_server_is_a_first_voter_of_a_restored_cluster_only_before_any_election",),
-    ),
-    Mutation(
-        "only the last round of answers counts for a founding",
-        "founding.py",
-        "sorted(own.seen_decided - answers.keys())",
-        "[]",
-        ("test_rule_21_empty_majority_waits_while_a_member_that_it_has_seen_restarts",),
     ),
     Mutation(
         "a member that answers is replaced",

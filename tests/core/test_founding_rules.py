@@ -129,13 +129,13 @@ def server_report(id: str, members: Configuration | None = None, **changes: Any)
     return dataclasses.replace(answer, **changes)
 
 
-def test_rule_21_founding_needs_every_listed_server_with_a_secret_and_else_a_majority() -> None:
+def test_rule_21_founding_needs_every_listed_server() -> None:
     two = {"2": server_report("2")}
-    assert isinstance(next_move(applicant(), two), Wait)
-    assert isinstance(next_move(applicant(), {**two, "3": server_report("3", cluster_id="another list")}), Wait)
-    assert isinstance(next_move(applicant(), {**two, "3": server_report("3")}), Enter)
-    assert isinstance(next_move(applicant(has_secret=False), {}), Wait)
-    assert isinstance(next_move(applicant(has_secret=False), two), Enter)
+    for own in (applicant(), applicant(has_secret=False)):
+        assert isinstance(next_move(own, {}), Wait)
+        assert isinstance(next_move(own, two), Wait)
+        assert isinstance(next_move(own, {**two, "3": server_report("3", cluster_id="another list")}), Wait)
+        assert isinstance(next_move(own, {**two, "3": server_report("3")}), Enter)
 
 
 def test_rule_21_founding_with_a_secret_names_every_store() -> None:
@@ -154,12 +154,6 @@ def test_rule_21_empty_majority_joins_the_cluster_of_a_listed_server() -> None:
             applicant(has_secret=has_secret), {"2": server_report("2"), "3": server_report("3", configuration("3"))}
         )
         assert move == Request("old", AddServer(id="1", address="1.test:1", store_id="new", learner=True), "3")
-
-
-def test_rule_21_empty_majority_waits_while_a_member_that_it_has_seen_restarts() -> None:
-    own = dataclasses.replace(applicant(has_secret=False), seen_decided=frozenset("3"))
-    assert isinstance(next_move(own, {"2": server_report("2")}), Wait)
-    assert isinstance(next_move(own, {"2": server_report("2"), "3": server_report("3")}), Enter)
 
 
 def test_rule_21_server_joins_no_cluster_that_does_not_list_it() -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from blinker import Signal
+from late_founders import late_founder
 
 from geraft import Config, MemoryRepository, MemoryStorage, RaftApp, RaftNode, RaftStorage, to_raft_app
 from geraft.errors import AddressInUse
@@ -83,13 +84,14 @@ class Nodes:
 
 
 @contextmanager
-def running(*args: Any, start: tuple[str, ...] = (), **changes: Any) -> Iterator[Nodes]:
-    """Run Nodes(...) within the block."""
+def running(*args: Any, late: str = "", **changes: Any) -> Iterator[Nodes]:
+    """Run Nodes(...) within the block. late: a member that is down since the cluster was founded."""
     for attempt in range(5):
         nodes = Nodes(*args, **changes)
         try:
             try:
-                nodes.start(*start)
+                with late_founder(nodes.members, late) if late else nullcontext():
+                    nodes.start(*(node for node in nodes.members if node != late))
             except AddressInUse:
                 if attempt == 4 or "members" in changes:
                     raise

@@ -12,6 +12,7 @@ from pathlib import Path
 import grpc
 import pytest
 from cluster_stories import KEEPS_LEADER, NEVER_SECONDS, Writers, assert_nothing_lost, make_impatient, read_there, tune
+from late_founders import late_founder
 
 from geraft.client import Client
 from geraft.config import MIB
@@ -192,7 +193,8 @@ def large_value_reaches_all(cluster: Cluster, mib: int, message_bytes_max: int) 
 def test_peer_that_was_down_from_the_start_joins_later(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     try:
-        cluster.start("n1", "n2")
+        with late_founder(cluster.members):
+            cluster.start("n1", "n2")
         with cluster.client() as client:
             write_surely(client, "early", b"1")
             leader = cluster.leader()

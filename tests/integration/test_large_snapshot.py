@@ -7,10 +7,11 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from late_founders import late_founder
 
 from geraft.client import Client
 from geraft.testing.cluster import free_addresses, wait_until
@@ -58,11 +59,10 @@ def forget_peak(process: subprocess.Popen[str]) -> float:
 def test_snapshot_of_one_gibibyte_needs_under_100_mib_of_memory_per_node(tmp_path: Path) -> None:
     addresses = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     members = ",".join(f"{id}={address}" for id, address in addresses.items())
-    with (
-        running("n1", tmp_path, members) as one,
-        running("n2", tmp_path, members) as two,
-        Client(list(addresses.values())[:2], timeout_seconds=120) as client,
-    ):
+    with ExitStack() as stack:
+        with late_founder(addresses):
+            one, two = (stack.enter_context(running(id, tmp_path, members)) for id in ("n1", "n2"))
+        client = stack.enter_context(Client(list(addresses.values())[:2], timeout_seconds=120))
         assert client.apply(b"fill 1") == b"filled"  # the log is compacted up to the older of two snapshots
         assert client.apply(b"fill %d" % STATE_MIB, timeout_seconds=120) == b"filled"
 

@@ -69,7 +69,7 @@ def test_client_resolves_seeds_and_all_members_before_it_needs_them(names: NameS
 @pytest.mark.slow
 @pytest.mark.real_limits(member_unreachable_seconds=0.5)
 def test_follower_names_the_failed_lookup_of_its_leader(names: NameServer) -> None:
-    with running(start=("n1", "n2")) as nodes:
+    with running(late="n3") as nodes:
         leader = nodes.leader()
         unknown = names.add(leader.address)
         names.move(unknown)

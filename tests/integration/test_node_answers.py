@@ -276,7 +276,7 @@ def test_stopping_the_leader_transfers_leadership_without_failed_calls(monkeypat
 
 @pytest.mark.real_limits(call_seconds=NEVER_SECONDS)
 def test_calls_without_a_quorum_report_how_many_voters_answer() -> None:
-    with running(start=("n1", "n2")) as nodes:
+    with running(late="n3") as nodes:
         survivor, (other,) = nodes.roles()
         survivor.apply(put("settled", b"1"))
         other.stop()

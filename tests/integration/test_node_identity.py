@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from late_founders import late_founder
 from node_stories import BRISK, Nodes, key_value_app, running
 
 from geraft import MemoryStorage, RaftNode, RaftStorage, SqliteStorage
@@ -126,7 +127,8 @@ def test_two_clusters_with_swapped_addresses_reject_each_other() -> None:
     blue = Nodes(members={"n1": b1, "n2": b2, "n3": a3})
     try:
         for nodes in (red, blue):
-            nodes.start("n1", "n2")
+            with late_founder(nodes.members):
+                nodes.start("n1", "n2")
             # before the third node starts, which could lead, as it has the right addresses of the others
             nodes.leader()
         for nodes, address in ((red, a3), (blue, b3)):

@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
+from late_founders import late_founder
 from transport.grpc_only import use_frames
 
 from geraft import (
@@ -215,7 +216,9 @@ def test_entries_larger_than_the_present_limit_reach_followers_and_callers(tmp_p
         return RaftNode(app, FileStorage(tmp_path / id), id=id, config=config, **options)
 
     earlier = Config(message_bytes_max=64 * MIB)
-    with node("n1", earlier, bootstrap=founders) as first, node("n2", earlier, bootstrap=founders):
+    with ExitStack() as stack:
+        with late_founder(founders):
+            first, _ = (stack.enter_context(node(id, earlier, bootstrap=founders)) for id in ("n1", "n2"))
         first.apply(large, 60)
         first.apply(put("last", b"1"), 20)
 

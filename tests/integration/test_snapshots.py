@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from cluster_stories import Writers, assert_nothing_lost, values_on
+from late_founders import late_founder
 
 from geraft.client import Client
 from geraft.kv import decode_value, get
@@ -63,7 +64,8 @@ def test_new_node_catches_up_by_a_snapshot_after_log_compaction(tmp_path: Path, 
     cluster = Cluster(tmp_path, options=COPIES, patched=patched)
     with cluster.client() as client:
         try:
-            cluster.start("n1", "n2")
+            with late_founder(cluster.members, listen=cluster.address("n3")):
+                cluster.start("n1", "n2")
             written = write(client, 1000, "early")
             for node in ("n1", "n2"):
                 cut_after_automatic_snapshot(client, cluster, node, 800)
@@ -173,7 +175,8 @@ def test_snapshot_transfer_survives_kills_of_both_nodes_and_a_broken_stream(tmp_
     cluster = LinkedCluster(tmp_path, options=options)
     with cluster.client(timeout_seconds=60) as client:
         try:
-            cluster.start("n1", "n2")
+            with late_founder(cluster.members, listen=cluster.address("n3")):
+                cluster.start("n1", "n2")
             big = os.urandom(1 << 20)
             for number in range(20):
                 write_surely(client, f"big/{number}", big + b"%d" % number)

@@ -75,6 +75,7 @@ def test_store_that_has_taken_part_accepts_no_other_list(tmp_path: Path) -> None
     with (
         node(SqliteStorage(tmp_path / "n1.db"), bootstrap=members) as first,
         node(SqliteStorage(tmp_path / "n2.db"), id="n2", bootstrap=members) as second,
+        node(SqliteStorage(tmp_path / "n3.db"), id="n3", bootstrap=members),
     ):
         first.apply(b"x", timeout_seconds=20)
         second.read(b"", timeout_seconds=20)

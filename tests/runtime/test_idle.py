@@ -17,6 +17,7 @@ from typing import Any
 
 import gevent.event
 import pytest
+from late_founders import late_founder
 from runtime_parts import PATCH, QUICK, Gate, TamedStorage, in_thread, lone_node, run_script, wait_until
 
 import geraft
@@ -88,8 +89,9 @@ def members() -> Iterator[list[Member]]:
     with ExitStack() as running:
         for member in members:
             running.callback(member.node.stop)
-        for member in members[:2]:
-            member.node.start()
+        with late_founder(voters):
+            for member in members[:2]:
+                member.node.start()
         members[0].node.apply(b"first", 60)
         wait_until_idle(*(member.node for member in members))
         yield sorted(members, key=lambda member: member.node.id != members[0].node.status().leader_id)

@@ -9,15 +9,18 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from late_founders import late_founder
 from listed_nodes import SECRET, Machines
 from runtime_parts import QUICK, take_snapshots, wait_for_heartbeats, wait_until, wait_until_log_is_idle
 
 from geraft import FileRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
 from geraft.core import replication
 from geraft.core.entries import Ballot
+from geraft.core.founding import first_entry
+from geraft.core.membership import initial_configuration
 from geraft.errors import BootstrapRefused, ConfigError, NodeStopped
 from geraft.recovery import recover
-from geraft.storage.base import Identity
+from geraft.storage.base import Identity, new_store_id
 from geraft.testing.cluster import free_addresses
 from geraft.transport.transport import Transport
 
@@ -37,14 +40,26 @@ def make(tmp_path: Path) -> Iterator[Callable[[str], Machines]]:
         each.stop(*each.nodes)
 
 
-def test_rule_21_founding_with_a_secret_waits_for_the_last_machine(make: Callable[[str], Machines]) -> None:
-    machines = make(SECRET)
+@pytest.mark.parametrize("secret", [SECRET, ""], ids=["secret", "none"])
+def test_rule_21_founding_waits_for_the_last_machine(make: Callable[[str], Machines], secret: str) -> None:
+    machines = make(secret)
     machines.start("n1", "n2")
     machines.wait_for_reason("n2", "2 of 3 voters answer, and it takes 3 to found a cluster (n3 at 127.0.0.1:")
     machines.stop("n1")
     machines.start("n3", "n1")
     machines.write("n3")
     machines.wait_until_whole()
+
+
+def test_rule_21_store_with_only_a_first_entry_founds_no_other_list_unasked(tmp_path: Path) -> None:
+    machines = Machines(tmp_path, "")
+    first = initial_configuration({"n1": machines.listed["n1"], "n4": free_addresses(1)[0]})
+    storage = SqliteStorage(tmp_path / "n1" / "log.db")
+    storage.open()
+    storage.initialise(Identity("earlier", "n1", new_store_id("")), [first_entry(first)])
+    storage.close()
+    with pytest.raises(BootstrapRefused, match="already holds the state"):
+        machines.start("n1")
 
 
 def test_rule_21_empty_machines_wait_for_the_one_with_data_and_join_it(make: Callable[[str], Machines]) -> None:
@@ -60,7 +75,8 @@ def test_rule_21_empty_machines_wait_for_the_one_with_data_and_join_it(make: Cal
 def test_rule_21_undecided_node_takes_no_message_of_a_member(make: Callable[[str], Machines]) -> None:
     """The leader reaches n3, whose own questions get no answer. Its list has the id of the leader's cluster."""
     machines = make("")
-    machines.start("n1", "n2")
+    with late_founder(machines.listed):
+        machines.start("n1", "n2")
     machines.write("n1")
     (closed,) = free_addresses(1)
     machines.start("n3", dial={machines.listed[id]: closed for id in ("n1", "n2")})
@@ -87,7 +103,7 @@ def test_machines_join_once_a_member_has_the_longer_list(make: Callable[[str], M
     for id in ("n2", "n3"):
         machines.wait_for_reason(id, f"no list of its members has {id}=")
     machines.stop("n1")
-    machines.wait_for_reason("n2", "n1 belongs to a cluster, and does not answer at present")
+    machines.wait_for_reason("n2", "2 of 3 voters answer, and it takes 3 to found a cluster (n1 at ")
     machines.start("n1")
     machines.wait_until_whole()
 
@@ -95,7 +111,8 @@ def test_machines_join_once_a_member_has_the_longer_list(make: Callable[[str], M
 def test_machine_with_data_does_not_run_beside_a_cluster_founded_without_it(make: Callable[[str], Machines]) -> None:
     machines = make("")
     machines.run_alone()
-    machines.start("n2", "n3")
+    with late_founder(machines.listed, "n1"):  # n1 starts once without its volume
+        machines.start("n2", "n3")
     machines.write("n2")
     with pytest.raises(BootstrapRefused, match="each may have writes that the other lacks"):
         machines.start("n1")
@@ -116,7 +133,8 @@ def test_rule_21_last_voter_does_not_run_beside_a_second_founding_with_its_id(ma
         machines.nodes["n1"].remove_server(id, timeout_seconds=20)
     machines.stop("n1")
     machines.empty("n2", "n3")
-    machines.start("n2", "n3")
+    with late_founder(machines.listed, "n1"):
+        machines.start("n2", "n3")
     machines.write("n2")
     with pytest.raises(BootstrapRefused, match="a member of another cluster"):
         machines.start("n1")
@@ -193,7 +211,8 @@ def test_rule_21_second_machine_with_the_same_id_does_not_replace_a_restarting_m
 def test_voter_that_restarts_before_its_first_entry_fetches_a_snapshot(make: Callable[[str], Machines]) -> None:
     machines = make("")
     config = dataclasses.replace(QUICK, trailing_entries=0)
-    machines.start("n1", "n2", config=config)
+    with late_founder(machines.listed):
+        machines.start("n1", "n2", config=config)
     for _ in range(3):
         machines.write("n1")
         take_snapshots(*machines.nodes.values())

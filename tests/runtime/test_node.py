@@ -146,7 +146,7 @@ def test_exception_of_process_read_reaches_the_caller() -> None:
 
 
 def test_without_a_quorum_every_error_has_the_reason_and_the_possible_effect(lonely: RaftNode) -> None:
-    why = r"1 of 3 voters answers, and it takes 2 to found a cluster \(n2 at [\d.:]+: .+; n3 at [\d.:]+: .+\)"
+    why = r"1 of 3 voters answers, and it takes 3 to found a cluster \(n2 at [\d.:]+: .+; n3 at [\d.:]+: .+\)"
     wait_until(lambda: re.search(why, lonely.status().explanation))
     with pytest.raises(NoLeader, match=why):
         lonely.apply(b"x", wait_for_leader=False)

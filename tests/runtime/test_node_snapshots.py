@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from late_founders import late_founder
 from runtime_parts import QUICK, Gate, in_thread, wait_until
 
 from geraft import (
@@ -153,8 +154,9 @@ def test_node_that_lags_too_far_installs_the_leaders_snapshot(members: dict[str,
 
     one, other, late = members.values()
     with signals.snapshot_created.connected_to(created), signals.snapshot_installed.connected_to(installed):
-        one.start()
-        other.start()
+        with late_founder(late.bootstrap):
+            one.start()
+            other.start()
         leader = leader_of(one, other)
         for number in range(30):
             leader.apply(b"word%d" % number)
@@ -181,8 +183,9 @@ def test_fetched_snapshot_is_kept_until_outdated_whatever_was_deleted_or_failed_
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other, late = members.values()
-    one.start()
-    other.start()
+    with late_founder(late.bootstrap):
+        one.start()
+        other.start()
     leader = leader_of(one, other)
     index = cut_log(leader)
     save, attempts = late.repository.save, []
@@ -375,8 +378,9 @@ def test_previous_snapshot_replaces_a_damaged_one(alone: Member) -> None:
 def test_snapshot_damaged_at_run_time_is_reported_and_replaced(members: dict[str, Member]) -> None:
     """A follower that needs it gets another one, and the leader reports the damage until it has two again."""
     one, other, late = members.values()
-    one.start()
-    other.start()
+    with late_founder(late.bootstrap):
+        one.start()
+        other.start()
     leader = leader_of(one, other)
     index = cut_log(leader)
     leading = one if leader is one.node else other
@@ -404,8 +408,9 @@ def test_leader_that_can_neither_read_nor_make_a_snapshot_transfers_leadership(
     """The disk is full and its snapshots were deleted. Both sides report the reason until another node leads."""
     monkeypatch.setattr(watchdog, "SNAPSHOT_AGAIN_SECONDS", 1000.0)  # until both sides were asked for their status
     one, other, late = members.values()
-    one.start()
-    other.start()
+    with late_founder(late.bootstrap):
+        one.start()
+        other.start()
     leader = leader_of(one, other)
     follower = other if leader is one.node else one
     assert follower.node is not None
@@ -515,8 +520,9 @@ def again(node: RaftNode, command: bytes, name: SessionWrite) -> bytes:
 @pytest.mark.parametrize("word", [b"last!", b"last?"], ids=["copied", "folded"])
 def test_repeated_write_gets_its_first_answer_from_a_restored_snapshot(members: dict[str, Member], word: bytes) -> None:
     one, other, late = members.values()
-    one.start()
-    other.start()
+    with late_founder(late.bootstrap):
+        one.start()
+        other.start()
     leader = leader_of(one, other)
     session = leader.session()
     names, answers = [], []

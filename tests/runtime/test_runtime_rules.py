@@ -10,6 +10,7 @@ from contextlib import ExitStack
 
 import gevent
 import pytest
+from late_founders import late_founder
 from runtime_parts import (
     FOREVER_SECONDS,
     QUICK,
@@ -39,11 +40,11 @@ class Servers:
 
     def __init__(self, count: int, config: Config = QUICK) -> None:
         ids = [f"n{number}" for number in range(1, count + 1)]
-        voters = dict(zip(ids, free_addresses(count), strict=True))
+        self.voters = dict(zip(ids, free_addresses(count), strict=True))
         self.stores = [TamedStorage() for _ in ids]
         self.apps = [Journal() for _ in ids]
         self.nodes = [
-            RaftNode(app, store, id=id, bootstrap=voters, config=config)
+            RaftNode(app, store, id=id, bootstrap=self.voters, config=config)
             for id, app, store in zip(ids, self.apps, self.stores, strict=True)
         ]
 
@@ -276,8 +277,9 @@ def test_rule_11_unreadable_entries_delay_only_the_peer_that_needs_them() -> Non
     servers = Servers(3, dataclasses.replace(QUICK, cache_bytes_max=1))
     with ExitStack() as ending:
         ending.callback(servers.close)
-        for node in servers.nodes[:2]:
-            node.start()
+        with late_founder(servers.voters):
+            for node in servers.nodes[:2]:
+                node.start()
         leader = servers.leader(0, 1)
         for number in range(20):
             last_index = int(servers.nodes[leader].apply(b"%d" % number, 30))

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from late_founders import late_founder
 
 from geraft import Config, MakeSnapshot, MemoryRepository, MemoryStorage, RaftNode, signals, to_raft_app
 from geraft.errors import SnapshotFailed, StorageFailed
@@ -170,8 +171,9 @@ def test_members_send_signals_about_each_other(received: list[tuple[str, object,
         for id in voters
     }
     with ExitStack() as running:
-        for id in ("n1", "n2"):
-            running.enter_context(nodes[id])
+        with late_founder(voters):
+            for id in ("n1", "n2"):
+                running.enter_context(nodes[id])
         leader = nodes[nodes["n1"].wait_for_leader(30)]
         for _ in range(2):
             leader.apply(commands.put("a", b"1" * 10_000), timeout_seconds=30.0)

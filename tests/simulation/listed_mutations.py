@@ -48,10 +48,10 @@ MUTATIONS = (
         13,
     ),
     Mutation(
-        "a majority founds a cluster in spite of a secret",
+        "a majority founds a cluster",
         "core/founding.py",
-        "len(own.listed) if own.has_secret else",
-        "len(own.listed) if False else",
+        "if len(stores) < len(own.listed):",
+        "if len(stores) <= len(own.listed) // 2:",
         "has the state of another",
         274,
     ),

@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 import pytest
 from click.testing import CliRunner
+from late_founders import late_founder
 
 import geraft
 from geraft import Client, Config, RaftNode, SqliteStorage
@@ -48,7 +49,8 @@ def opened(directory: Path, id: str, members: dict[str, str]) -> Database:
 
 def test_three_nodes_replicate_a_database(tmp_path: Path, members: dict[str, str]) -> None:
     with contextlib.ExitStack() as stack:
-        one, two = (stack.enter_context(opened(tmp_path, id, members)) for id in ("n1", "n2"))
+        with late_founder(members):
+            one, two = (stack.enter_context(opened(tmp_path, id, members)) for id in ("n1", "n2"))
         one.execute("create table dogs (id integer primary key, name text unique, chance default (random()))")
         assert two.execute("insert into dogs (name) values (?) returning name", ["Cleo"]).fetchone() == ("Cleo",)
         assert (

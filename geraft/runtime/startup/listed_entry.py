@@ -6,7 +6,6 @@ core/founding.py decides on each action, and this module carries it out.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 
 import gevent
 
@@ -93,8 +92,6 @@ class ListedEntry:
         move = next_move(
             self._own, answers, "" if self._parts.join_state.is_undecided else self._parts.identity.cluster_id
         )
-        decided = {id for id, answer in answers.items() if not answer.is_undecided}
-        self._own = replace(self._own, seen_decided=self._own.seen_decided | decided)
         if isinstance(move, Enter):
             self._enter(move)
             return None

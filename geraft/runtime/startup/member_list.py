@@ -14,7 +14,8 @@ A store with state accepts these lists:
 There are some special cases:
 
 - An undecided node accepts any list.
-- In a cluster without a secret, a founder accepts any list until it has voted or received a message from a leader.
+- Until it has voted or received a message from a leader, a founder accepts a list of only itself. In a group of a
+  RaftHost, it accepts any list.
 - Stores from before 0.2.0 do not record the name of their cluster. If a cluster name is given, such a store accepts
   the list of the founders. It accepts the list of the present members only while its log still names the founders.
 """
@@ -107,11 +108,11 @@ def _replaces_mistaken_list(spec: NodeSpec, listed: Mapping[str, str], state: St
     """Whether the store may start over with this list, because it holds only the first entry that a different list
     created.
 
-    This lets an operator correct a mistaken list. The result is always False for a list of several members with a
-    secret, because such a list founds a cluster only after all its members have answered.
+    This lets an operator correct a mistaken list. The result is always False for a list of several members, except
+    in a group, because such a list founds a cluster only after all its members have answered.
     """
     identity = state.identity
-    if identity is None or not state.took_no_part or (spec.has_secret and len(listed) > 1):
+    if identity is None or not state.took_no_part or (len(listed) > 1 and not spec.group):
         return False
     return identity.node_id != spec.id or not is_founded_by(identity.cluster_id, listed, spec.cluster_name)
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from late_founders import late_founder
 
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("celery")
@@ -100,7 +101,8 @@ def test_outage_does_not_change_how_tasks_end(processes: Processes, app: Celery,
     def work(name: str, waits: bool = True, queue: str = "celery", **options: object) -> object:
         return app.signature("work", kwargs={"name": name, "waits": waits}, queue=queue, **options)
 
-    processes.start_nodes("n1", "n2")  # n3 stays away, so n2 makes the majority
+    with late_founder(processes.addresses):
+        processes.start_nodes("n1", "n2")  # n3 stays away, so n2 makes the majority
     start_worker(processes, "celery", pool, 9)
     start_worker(processes, "ending", pool, 1)
     wait_until("the node runs", lambda: any(processes.folder.glob("n1/*")), 60)
@@ -150,7 +152,8 @@ def test_outage_does_not_change_how_tasks_end(processes: Processes, app: Celery,
 
 
 def test_task_runs_again_if_its_process_dies_with_unfinished_writes(processes: Processes, app: Celery) -> None:
-    processes.start_nodes("n1", "n2")
+    with late_founder(processes.addresses):
+        processes.start_nodes("n1", "n2")
     start_worker(processes, "celery", "prefork", 1)
     wait_until("the node runs", lambda: any(processes.folder.glob("n1/*")), 60)
     app.connection_for_write().ensure_connection(max_retries=30, interval_start=0.5, interval_step=0).release()
