@@ -8,17 +8,24 @@ import os
 import secrets
 import sys
 import tempfile
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.admin.command import AppFactoryParam, Failed, explain_state_errors, for_terminal, make_app
+from geraft.admin.command import (
+    AppFactoryParam,
+    Failed,
+    describe_user_error,
+    explain_state_errors,
+    for_terminal,
+    make_app,
+)
 from geraft.cli.data import print_data, structures_over
 from geraft.cli.log_stores import open_log_store
 from geraft.cli.progress import progress_bar
-from geraft.errors import ClassEdited
+from geraft.errors import ClassEdited, GeraftError
 from geraft.files import new_file
 from geraft.storage.node_files import check_no_node_file, find_snapshots
 
@@ -55,7 +62,7 @@ if TYPE_CHECKING:
     "--snapshot-to",
     type=click.Path(dir_okay=False, path_type=Path),
     default=None,
-    help="Write a snapshot of the state to this file. For a SimpleRaftApp, ReplicatedObject or DiskRaftApp.",
+    help="Write a snapshot of the state to this file.",
 )
 @click.option(
     "--snapshots",
@@ -111,11 +118,6 @@ def replay(
         raise Failed(
             f"the factory created a {type(made).__name__}, which is not a ReplicatedObject, SimpleRaftApp or RaftApp"
         )
-    if snapshot_to is not None and not isinstance(made, SimpleRaftApp | DiskRaftApp):
-        raise click.UsageError(
-            "--snapshot-to needs a SimpleRaftApp or a DiskRaftApp:"
-            " other apps may be unable to save a snapshot at an arbitrary entry"
-        )
     if snapshot_to is not None:
         check_no_node_file(snapshot_to)
     asked = _request(request, request_base64)
@@ -132,16 +134,18 @@ def replay(
             raise Failed(
                 f"entries up to {state.base.index} were deleted, and there is no snapshot of entry {to} or before"
             )
-        if isinstance(made, SimpleRaftApp):
-            # The snapshots and page stores of the replay must not touch those of the node, and may not fit in memory.
-            scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-replay-"))
-            app: RaftApp = to_raft_app(made)
-            app.keep_beside(os.path.join(scratch, "snapshots"))
-        else:
-            app = made
+        # The snapshots and page stores of the replay must not touch those of the node, and may not fit in memory.
+        scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-replay-"))
+        app = to_raft_app(made) if isinstance(made, SimpleRaftApp) else made
+        app.keep_beside(os.path.join(scratch, "snapshots"))
         stack.callback(open_empty(app))
         if start and isinstance(made, SimpleRaftApp | DiskRaftApp):
             app.save_snapshot(open_stored_snapshot(str(kept), start), start)
+        elif start and not has_snapshot(app, start):
+            of_node = make_app(factory)  # only the app can read the format of its files
+            of_node.keep_beside(str(kept))
+            with explain_state_errors(place):
+                app.save_snapshot(of_node.open_snapshot(start), start)
         with explain_state_errors(place):
             app.install_snapshot(start or None)
         judge = apply_log(app, storage, snapshot, to).hash_checker
@@ -163,7 +167,7 @@ def replay(
                 err=True,
             )
         if snapshot_to is not None:
-            _write(snapshot_to, _state_of(made, app, to))
+            _write(snapshot_to, _state_of(made, app, storage, snapshot, to))
         if asked is not None:
             answer = app.process_read(asked)
             click.echo(for_terminal(answer) if sys.stdout.isatty() else answer)
@@ -199,26 +203,59 @@ def _write(target: Path, pieces: Iterable[bytes]) -> None:
         out.writelines(pieces)
 
 
-def _state_of(made: RaftApp | SimpleRaftApp, app: RaftApp, index: int) -> Iterable[bytes]:
+def _state_of(
+    made: RaftApp | SimpleRaftApp, app: RaftApp, storage: RaftStorage, begin: Snapshot | None, index: int
+) -> Iterator[bytes]:
     """Return the app's state as chunks of bytes. Raises Failed.
 
     made: the object that the factory returned.
     app: the RaftApp that wraps that object.
     """
-    from geraft.app import DiskRaftApp
     from geraft.pages.app import DatabasesApp
     from geraft.simple import SimpleRaftApp
 
     has_databases = isinstance(app, DatabasesApp) and app.database_statuses()
     if isinstance(made, SimpleRaftApp) and not has_databases:
-        return [made.snapshot()]
+        yield made.snapshot()
+    elif begin is not None and begin.index == index:
+        yield from app.open_snapshot(index)
+    else:
+        try:
+            save_state(app, storage, begin, index, "Pass --to with the index of a snapshot of the node")
+            yield from app.open_snapshot(index)
+        finally:
+            app.delete_snapshot(index)  # The app may store it among the snapshots of the node.
+
+
+def has_snapshot(app: RaftApp, index: int) -> bool:
+    """Return whether the app can read a snapshot of the index."""
+    with contextlib.suppress(Exception):  # Each app has its own error for a missing snapshot.
+        return any(app.open_snapshot(index))
+    return False
+
+
+def save_state(app: RaftApp, storage: RaftStorage, begin: Snapshot | None, index: int, advice: str) -> None:
+    """Let the app store the snapshot of the index, after apply_log has applied the entries from `begin` up to it.
+
+    As on a node, the app copies its state if it can, and folds the entries otherwise. If it can do neither, Failed is
+    raised with the advice.
+    """
+    from geraft.app import DiskRaftApp
+    from geraft.runtime.snapshots.snapshot_manager import fold_log
+
     if isinstance(app, DiskRaftApp):
         app.commit({}, index)
-    store = app.copy_snapshot(index)
-    if store is None:
-        raise Failed(f"the {type(app).__name__} can't copy its state")
-    store()
-    return app.open_snapshot(index)
+    try:
+        if (store := app.copy_snapshot(index)) is not None:
+            store()
+        elif begin is None or begin.index < index:
+            fold_log(app, storage, begin, index)
+    except NotImplementedError as error:
+        raise Failed(f"the {type(app).__name__} can neither copy nor fold its state: {error!r}. {advice}") from None
+    except GeraftError, OSError, MemoryError:
+        raise
+    except Exception as error:
+        raise Failed(f"the {type(app).__name__} can't save its state: {describe_user_error(error)}") from error
 
 
 def _request(text: str | None, encoded: str | None) -> bytes | None:

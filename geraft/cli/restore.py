@@ -31,7 +31,7 @@ from geraft.cli.backup_files import key_option
 from geraft.cli.history import Moment, moment_in_backup
 from geraft.cli.log_stores import StorageParam, log_name
 from geraft.cli.progress import counted, progress_bar
-from geraft.cli.replay import apply_log
+from geraft.cli.replay import apply_log, save_state
 from geraft.cli.restore_directory import check_unused, find_log, find_state, restoring
 from geraft.cli.serve import make_app_and_storage
 from geraft.cli.site_defaults import check_members
@@ -307,20 +307,14 @@ def _apply_later_entries(
 ) -> Snapshot:
     """Apply the entries up to `last` to the app, which holds the state of `begin`. Return a snapshot of the result.
     Raises Failed."""
-    from geraft.app import DiskRaftApp
     from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 
     applier = apply_log(app, log, begin, last.index)
     sessions = applier.cluster_state.encode()
     checks.after_replay(applier.hash_checker.differing)
     del applier  # The sessions that it holds may be large.
-    if isinstance(app, DiskRaftApp):
-        app.commit({}, last.index)
-    store = app.copy_snapshot(last.index)
-    if store is None:
-        raise Failed(f"the {type(app).__name__} can't copy its state, so only a full backup can be restored: name one")
     with progress_bar("saving the state"):
-        store()
+        save_state(app, log, begin, last.index, "Only a full backup can be restored: name one")
         size_bytes, checksum = measure(app.open_snapshot(last.index))
     try:
         check_not_empty(app, size_bytes, is_requested=True)

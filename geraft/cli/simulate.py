@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 import click
 
 from geraft.admin.command import Failed, ParamType, describe_user_error, make_app
-from geraft.app import DiskRaftApp
+from geraft.app import RaftApp
 from geraft.cli.check_app import calls_in, utf8_of
 from geraft.objects.replicated import ReplicatedObject
 from geraft.simple import SimpleRaftApp
@@ -156,9 +156,9 @@ def _find(app: str) -> Callable[[], Any]:
     except Exception as error:
         raise click.UsageError(f"--app {app} can't be imported: {describe_user_error(error)}") from None
     made = make_app(factory)
-    if not isinstance(made, SimpleRaftApp | DiskRaftApp):
+    if not isinstance(made, SimpleRaftApp | RaftApp):
         kind = type(made).__name__
         raise click.UsageError(
-            f"--app {app} created a {kind}, which is not a SimpleRaftApp, DiskRaftApp or ReplicatedObject"
+            f"--app {app} created a {kind}, which is not a ReplicatedObject, SimpleRaftApp or RaftApp"
         )
     return factory  # type: ignore[no-any-return]

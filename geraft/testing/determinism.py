@@ -171,6 +171,9 @@ def check_determinism(
     - The commands are replayed a second time in the same process.
     - Snapshots are saved and installed between entries. Both ways to make a snapshot are tried: copying the app's
     state, and applying logged commands to the previous snapshot (a fold).
+    - Snapshots are installed in an app that has an older or a newer state, and so is the empty state. This finds a
+    restore() or install_snapshot() that keeps a part of the previous state.
+    - The queries are left out, or sent twice. This finds a process_read that changes the state.
     - The app applies further commands before a snapshot is finished, as it does on a real node. This finds a copy from
     copy_snapshot or begin_snapshot that shares mutable data with the running app.
     - The disk is full at the first attempt of each command, so that a node would have to repeat the command.
@@ -427,7 +430,11 @@ class _Replica:
         self.hears_time = overrides_time_passed(self.app)
         self._on_disk = self.app if isinstance(self.app, DiskRaftApp) else None
         open_empty(self.app)  # never closed, as this process ends soon
-        self.app.install_snapshot(None)  # as a node does at its start
+        self.clear()
+
+    def clear(self) -> None:
+        """Set the empty state, as a node without a snapshot does before it applies its log."""
+        self.app.install_snapshot(None)
         self.app.feature_level_raised(FEATURE_LEVEL)  # the level of a cluster founded by this release
         self._copied = 0
 
@@ -504,6 +511,7 @@ class _Replica:
         self.app.save_snapshot((snapshot[start : start + size] for start in range(0, len(snapshot), size)), entry)
         self.app.install_snapshot(entry)
         self.app.feature_level_raised(FEATURE_LEVEL)
+        self._copied = 0
 
 
 @contextmanager
@@ -546,10 +554,10 @@ class _Replayer:
         first = self._new()
         replays = [self.plain(self.surroundings.changed)]
         if not self.surroundings.changed:
-            replays += [self.plain("once more in the same process"), self.copied_after_each()]
+            replays += [self.plain("once more in the same process"), *self.with_other_reads(), self.copied_after_each()]
             replays.append(self.plain("on a disk that is full at the first attempt", _Replica.write_on_a_full_disk))
             replays += [self.copied_once(entry) for entry in self.restores]
-            replays += [self.copied_beside_writes(), *self.folded()]
+            replays += [self.copied_beside_writes(), *self.folded(), *self.installed_over_states(replays[0])]
             replays += [] if self.has_outcomes else self.without_refused(replays[0])
             if not self.copies and not self.folds:
                 self.note = "; ".join(filter(None, (self.note, "the app made no snapshot itself")))
@@ -649,6 +657,68 @@ class _Replayer:
         replays = [self.plain("without the commands that it refused")] if self._left_out else []
         self._left_out = set()
         return replays
+
+    def with_other_reads(self) -> list[dict[str, Any]]:
+        """Replay the log with more and with fewer queries, as each node receives other reads."""
+        if not self.queries:
+            return []
+        with self._replay("after an additional round of the reads") as more:
+            replica = self._new()
+            for entry in self._entries(replica, more):
+                if entry in self.checkpoints:
+                    self._run_in_process(replica, entry, more)
+                    self._record_state(replica, entry, more)
+        with self._replay("without the earlier reads") as fewer:
+            replica = self._new()
+            for entry in self._entries(replica, fewer):
+                if entry == len(self.commands):
+                    self._record_state(replica, entry, fewer)
+        return [more, fewer]
+
+    def installed_over_states(self, first: dict[str, Any]) -> list[dict[str, Any]]:
+        """Install the snapshots of the `first` replay in apps that are in use, and return the records of the replays.
+
+        A follower that catches up has an older state than the snapshot. A node that rebuilds its state has a newer one.
+        """
+        entries = sorted(first["states"])
+        if not entries:
+            return []
+
+        def install(replica: _Replica, entry: int, replay: dict[str, Any]) -> None:
+            replay["entry"] = entry
+            replica.install([_decode(first["states"][entry])], entry)
+            self._record_state(replica, entry, replay)
+
+        def apply(replica: _Replica, after: int, last: int, replay: dict[str, Any]) -> bool:
+            return max(self._entries(replica, replay, after + 1, last), default=0) == last
+
+        replays = []
+        for offset in (0, 1):  # each replay applies the commands that the other one skips
+            with self._replay("with a snapshot installed in an app that has an older state") as replay:
+                replica, before = self._new(), 0
+                for number, entry in enumerate(entries, start=offset):
+                    if number % 2:
+                        install(replica, entry, replay)
+                    elif apply(replica, before, entry, replay):
+                        self._record_state(replica, entry, replay)
+                    else:
+                        break
+                    before = entry
+            replays.append(replay)
+        with self._replay("with a snapshot installed in an app that has a newer state") as replay:
+            replica = self._new()
+            if apply(replica, 0, len(self.commands), replay):
+                for entry in reversed(entries):
+                    install(replica, entry, replay)
+        with self._replay("after the empty state was installed in an app that had a state") as emptied:
+            replica = self._new()
+            if apply(replica, 0, len(self.commands), emptied):
+                emptied["entry"] = 1
+                replica.clear()
+                for entry in self._entries(replica, emptied):
+                    if entry in self.checkpoints:
+                        self._record_state(replica, entry, emptied)
+        return [*replays, replay, emptied]
 
     def copied_after_each(self) -> dict[str, Any]:
         with self._replay("with each snapshot installed in a new app") as replay:

@@ -165,8 +165,8 @@ def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     unknown outcome. It raises SimulationFailed if a check fails. For example, nodes that hold equal data must compute
     equal hashes of that data.
 
-    app_factory: creates a SimpleRaftApp, a DiskRaftApp or a replicated object. Without an app, the simulation uses a
-    built-in state machine that reads and writes single values.
+    app_factory: creates a SimpleRaftApp, a RaftApp, a DiskRaftApp or a replicated object. Without an app, the
+    simulation uses a built-in state machine that reads and writes single values.
     commands: a sequence from which simulated callers choose, or a function that makes a command from a random.Random.
     For a replicated object, pass record(Bank, story).commands.
     """

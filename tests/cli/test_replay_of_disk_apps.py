@@ -23,11 +23,11 @@ class Watched(DatabaseApp):
         closed.append(self.path)
 
 
-def of_the_node() -> DatabaseApp:
+class OfTheNode(Watched):
     """An app that opens the state of the node in the working directory."""
-    app = Watched()
-    app.keep_beside("n1/snapshots")
-    return app
+
+    def keep_beside(self, path: str) -> None:
+        super().keep_beside("n1/snapshots")
 
 
 def replay(factory: str, *arguments: str) -> Result:
@@ -67,7 +67,7 @@ def test_replay_saves_a_database_after_any_entry(entries: int) -> None:
 
 
 def test_replay_rejects_an_app_with_the_state_of_a_node(entries: int) -> None:
-    done = replay(f"{__name__}:of_the_node")
+    done = replay(f"{__name__}:OfTheNode")
     assert done.exit_code and "found the state of a node" in str(done.output) + str(done.exception), done.output
     assert len(closed) == 1
     assert rows_of("n1/data.db") == [(number,) for number in range(1, 11)]

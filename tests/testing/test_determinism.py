@@ -71,6 +71,9 @@ def test_a_refusal_is_an_answer_like_any_other() -> None:
         (wrong_apps.CopiesTooLate, 1, "copy stored after later commands", "state", None),
         (wrong_apps.BeginsWithoutACopy, 1, "copy stored after later commands", "state", "beta"),
         (wrong_apps.FoldsIntoItsState, 1, "fold made by the running app", "state", None),
+        (wrong_apps.KeepsDeletedKeys, 2, "an app that has an older state", "state", "alpha"),
+        (wrong_apps.NeverGoesBack, 1, "an app that has a newer state", "state", "beta"),
+        (wrong_apps.IsNeverEmptied, 1, "the empty state was installed", "reply", None),
         (wrong_apps.Raises, 3, "first replay", "reply", None),
         (wrong_apps.ChangesBeforeItRefuses, 3, "without the commands that it refused", "state", "gamma"),
         (wrong_apps.CanNotRestore, 1, "each snapshot installed", "snapshot", None),
@@ -130,6 +133,19 @@ def test_incomplete_snapshot_is_detected_by_answers() -> None:
     assert (difference.expected, difference.actual) == ("b'9'", "b'7'")
 
 
+@pytest.mark.parametrize(
+    ("factory", "entry", "changed", "what"),
+    [
+        (wrong_apps.ReadAddsAKey, 1, "after an additional round of the reads", "state"),
+        (wrong_apps.ReadChangesLaterReplies, 2, "without the earlier reads", "reply"),
+    ],
+    ids=lambda value: value.__name__ if isinstance(value, type) else None,
+)
+def test_read_that_changes_the_state_is_detected(factory: AppFactory, entry: int, changed: str, what: str) -> None:
+    difference = first_difference(factory, queries=[b"omega"])
+    assert (difference.entry, difference.changed, difference.what) == (entry, changed, what)
+
+
 def test_unsupported_app_is_rejected() -> None:
     with pytest.raises(ConfigError, match="another process"):
         assert_deterministic(lambda: KeyValueApp(), WORDS)
@@ -180,16 +196,27 @@ def test_check_app_with_commands_from_a_file(tmp_path: Path, is_base64: bool) ->
     assert done.stderr == b"geraft: wrong_apps:LosesAKey is not deterministic\n"
 
 
+def test_check_app_compares_the_answers_to_reads(tmp_path: Path) -> None:
+    (tmp_path / "reads").write_text("count\n")
+    options = "--commands", "-", "--reads", str(tmp_path / "reads")
+    done = check_app("wrong_apps:InstallsByAppending", *options, stdin=b"alpha\nbeta")
+    assert done.returncode == 1
+    assert b"an app that has an older state: the answer to query 1 differs: b'2' at first, b'3' now" in done.stdout
+
+
 @pytest.mark.parametrize(
     ("arguments", "stdin", "code", "said"),
     [
         (["wrong_apps:Words", "--commands", "-"], b"", 2, b"no commands"),
         (["wrong_objects:Right", "--commands", "-"], b"\n", 2, b"no commands"),
         (["wrong_apps:Words", "--commands", "-", "--base64"], b"%%%\n", 2, b"line 1"),
+        (["wrong_apps:Words", "--reads", "-"], b"", 2, b"no reads"),
+        (["wrong_apps:Words", "--reads", "-", "--base64"], b"%%%\n", 2, b"line 1 of the reads"),
+        (["geraft.structures:Structures", "--reads", "-"], b"dict_increase('a', 'b', 1)", 2, b"calls a command"),
         (["nowhere"], b"", 1, b"module:name"),
         (["wrong_apps:Nothing", "--commands", "-"], b"x", 1, b"Nothing"),
     ],
-    ids=["no commands", "no calls", "no base64", "no factory", "no such factory"],
+    ids=["no commands", "no calls", "no base64", "no reads", "bad reads", "writes", "no factory", "no such factory"],
 )
 def test_check_app_with_wrong_arguments(arguments: list[str], stdin: bytes, code: int, said: bytes) -> None:
     done = check_app(*arguments, stdin=stdin)

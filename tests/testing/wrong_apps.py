@@ -256,3 +256,52 @@ class FoldsIntoItsState(MakesNoSnapshot):
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
         self.words += [one.decode() for one in requests]
         self.stored.save(snapshot_index, [json.dumps(self.words).encode()])
+
+
+class KeepsDeletedKeys(Words):
+    """Each command replaces the previous word, but restore() adds to the state."""
+
+    def process_write(self, request: bytes, entry_index: int) -> bytes:
+        self.state = {request.decode(): 1}
+        return b""
+
+    def restore(self, snapshot: bytes | None) -> None:
+        self.state = {} if snapshot is None else self.state | json.loads(snapshot)
+
+
+class NeverGoesBack(Words):
+    def restore(self, snapshot: bytes | None) -> None:
+        self.state = {} if snapshot is None else self.state | json.loads(snapshot)
+
+
+class IsNeverEmptied(Words):
+    def restore(self, snapshot: bytes | None) -> None:
+        if snapshot is not None:
+            super().restore(snapshot)
+
+
+class InstallsByAppending(OnlyFolds):
+    """Only reads show the fault, as all snapshots are folded."""
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        before = self.words if snapshot_index is not None else []
+        super().install_snapshot(snapshot_index)
+        self.words = before + self.words
+
+
+class ReadAddsAKey(Words):
+    def process_read(self, request: bytes) -> bytes:
+        return b"%d" % self.state.setdefault(request.decode(), 0)
+
+
+class ReadChangesLaterReplies(OnlyFolds):
+    """Its snapshots and its answers show no fault."""
+
+    was_read = False
+
+    def process_read(self, request: bytes) -> bytes:
+        self.was_read = True
+        return b""
+
+    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+        return b"%d" % self.was_read, MakeSnapshot.NONE

@@ -6,7 +6,7 @@ import os
 import sqlite3
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import datetime
 from importlib.util import find_spec
 from itertools import groupby
@@ -21,6 +21,7 @@ from geraft.backups.joints import Stamp
 from geraft.backups.location import history_of
 from geraft.cli.history import Moment, moment_in_backup
 from geraft.cli.progress import progress_bar
+from geraft.cli.replay import has_snapshot
 from geraft.cli.restore import RestoreChecks, fill_directory
 from geraft.cli.stored_class import advise_app, class_name_in
 from geraft.common.urls import without_secrets
@@ -99,7 +100,7 @@ class _Checks(RestoreChecks):
 
     def before_loading(self, app: RaftApp) -> None:
         """Refuse an app that uses the snapshots of a node, because the restore would replace and delete them."""
-        if app.list_snapshots() or any(_has_snapshot(app, index) for index in self._indexes):
+        if app.list_snapshots() or any(has_snapshot(app, index) for index in self._indexes):
             raise click.UsageError(
                 "the app has snapshots already, which may be those of a node: give --app a factory that creates the app"
                 " with new, empty storage"
@@ -113,12 +114,6 @@ class _Checks(RestoreChecks):
             self.databases = list(_check_databases(app.open_snapshot(snapshot_index)))
         finally:
             app.delete_snapshot(snapshot_index)  # The app may store it outside of the temporary directory.
-
-
-def _has_snapshot(app: RaftApp, index: int) -> bool:
-    with suppress(Exception):  # Each app has its own error for a missing snapshot.
-        return any(app.open_snapshot(index))
-    return False
 
 
 def _check_databases(snapshot: Iterable[bytes]) -> Iterator[CheckedDatabase]:

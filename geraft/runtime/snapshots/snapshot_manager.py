@@ -96,6 +96,16 @@ class LoggedCommands(Sequence[bytes]):
         raise IndexError(key)
 
 
+def fold_log(app: RaftApp, storage: RaftStorage, old: Snapshot | None, index: int) -> None:
+    """Let the app make the snapshot of the index from the old snapshot and the log. Raises the errors of the app."""
+    if needs_copied_snapshots(app):
+        raise NotImplementedError(
+            "the app defines time_passed() or feature_level_raised(), but fold_snapshot() receives neither"
+            " times nor feature levels: implement copy_snapshot()"
+        )
+    app.fold_snapshot(old.index if old is not None else None, LoggedCommands(storage, old, index), index)
+
+
 PREPARE_SECONDS = 0.002
 """Pause between two steps while an app prepares a copy of its state in small steps."""
 FAILURES_MAX = 10
@@ -652,15 +662,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     def store_fold(self, index: int) -> None:
         """Let the app fold the stored entries up to the index. Blocks, and raises the errors of the app."""
-        if needs_copied_snapshots(self._app):
-            raise NotImplementedError(
-                "the app defines time_passed() or feature_level_raised(), but fold_snapshot() receives neither"
-                " times nor feature levels: implement copy_snapshot()"
-            )
         with contextlib.ExitStack() as stack:
-            old = self.catalogue.newest_checked(stack)
-            requests = LoggedCommands(self._storage, old, index)
-            self._app.fold_snapshot(old.index if old is not None else None, requests, index)
+            fold_log(self._app, self._storage, self.catalogue.newest_checked(stack), index)
 
     def _exists_already(self, index: int) -> bool:
         """Whether a snapshot of index is recorded or about to be, so that none has to be made.

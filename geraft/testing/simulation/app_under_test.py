@@ -6,45 +6,53 @@ only on the first server that applies its write, and the other servers apply its
 
 from __future__ import annotations
 
+import os
 import random
+import tempfile
 import weakref
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, Protocol, cast
 
-from geraft.app import DiskRaftApp, LogTime
+from geraft.app import DiskRaftApp, LogTime, RaftApp, needs_copied_snapshots
 from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.invariants import InvariantBroken
-from geraft.errors import Refused
+from geraft.errors import ConfigError, Refused
 from geraft.objects.app import ObjectApp
 from geraft.objects.factory import app_from_factory, object_class_of, open_empty
 from geraft.simple import SimpleRaftApp, overrides_fold
 from geraft.testing.determinism import ItemsOf, compare_states, reader_of_states
 
 AppFactory = Callable[[], Any]
-"""Creates a SimpleRaftApp. Simulation also accepts factories of a ReplicatedObject or a DiskRaftApp."""
+"""Creates a SimpleRaftApp. Simulation also accepts factories of a ReplicatedObject or a RaftApp."""
 Commands = Sequence[bytes] | Callable[[random.Random], bytes]
 
 COMPARED_EVERY = 8
 """Number of entries between two comparisons of the states. The states are also compared at the end."""
 
 
-class FromDisk(SimpleRaftApp):
-    """An adapter that makes a DiskRaftApp look like a SimpleRaftApp, whose snapshots are bytes.
+class FromRaftApp(SimpleRaftApp):
+    """An adapter that makes a RaftApp look like a SimpleRaftApp, whose snapshots are bytes.
 
-    The app must have been created in an empty directory. It is closed when the adapter is garbage-collected.
+    As on a node, a snapshot is a copy if the app makes copies, and a fold otherwise. The app gets a temporary directory
+    through keep_beside(). It is closed, and the directory is deleted, when the adapter is garbage-collected.
     """
 
-    def __init__(self, app: DiskRaftApp) -> None:
+    def __init__(self, app: RaftApp) -> None:
         self._app = app
-        self._index = 0
-        weakref.finalize(self, open_empty(app))
+        self._index = 1  # of the last command; no command of a log has this index
+        self._base: tuple[int, bytes] | None = None  # the index and the bytes of the last snapshot
+        self._commands: list[bytes] = []  # those since that snapshot
+        directory = tempfile.TemporaryDirectory(prefix="geraft-simulation-")
+        app.keep_beside(os.path.join(directory.name, "snapshots"))
+        weakref.finalize(self, _close, open_empty(app), directory)
 
     def process_read(self, request: bytes) -> bytes:
         return self._app.process_read(request)
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         self._index = entry_index
+        self._commands.append(request)  # a fold gets the refused commands too
         answer = self._app.process_write(request, entry_index)
         return answer[0] if isinstance(answer, tuple) else answer
 
@@ -56,26 +64,67 @@ class FromDisk(SimpleRaftApp):
 
     def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
         if anew:
-            self._app.commit({}, self._index)
+            self._commit()
         return self._app.state_hash(entry_index, anew)
 
+    def _commit(self) -> None:
+        if isinstance(self._app, DiskRaftApp):
+            self._app.commit({}, self._index)
+
     def snapshot(self) -> bytes:
-        self._app.commit({}, self._index)
-        store = self._app.copy_snapshot(self._index)
-        assert store is not None, "a DiskRaftApp can be copied after each commit"
-        store()
-        return b"".join(self._app.open_snapshot(self._index))
+        self._commit()
+        if (store := self._app.copy_snapshot(self._index)) is not None:
+            store()
+        elif needs_copied_snapshots(self._app):
+            raise NotImplementedError("a fold receives neither times nor feature levels")
+        elif self._base is None:
+            self._app.fold_snapshot(None, self._commands, self._index)
+        elif self._commands:
+            old_index, old = self._base
+            self._app.save_snapshot([old], old_index)  # again, as the apps of all servers may share one place
+            self._app.fold_snapshot(old_index, self._commands, self._index)
+            self._app.delete_snapshot(old_index)
+        else:
+            return self._base[1]
+        snapshot = b"".join(self._app.open_snapshot(self._index))
+        self._base, self._commands = (self._index, snapshot), []
+        return snapshot
 
     def restore(self, snapshot: bytes | None) -> None:
+        self._base, self._commands = None if snapshot is None else (self._index, snapshot), []
         if snapshot is not None:
             self._app.save_snapshot([snapshot], self._index)
         self._app.install_snapshot(None if snapshot is None else self._index)
+        self._app.feature_level_raised(FEATURE_LEVEL)
 
 
-def simple_app_of(factory: AppFactory) -> Any:
-    """Return the factory's app, as a SimpleRaftApp if possible."""
+def _close(close_app: Callable[[], None], directory: tempfile.TemporaryDirectory[str]) -> None:
+    with directory:
+        close_app()
+
+
+def simple_app_of(factory: AppFactory) -> SimpleRaftApp:
+    """Return the factory's app as a SimpleRaftApp. Raises ConfigError if the factory creates no app."""
     made = app_from_factory(factory)
-    return FromDisk(made) if isinstance(made, DiskRaftApp) else made
+    if not isinstance(made, SimpleRaftApp | RaftApp):
+        raise ConfigError(
+            f"the factory returned a {type(made).__name__}, not a ReplicatedObject, SimpleRaftApp or RaftApp"
+        )
+    return FromRaftApp(made) if isinstance(made, RaftApp) else made
+
+
+def check_makes_snapshots(factory: AppFactory) -> None:
+    """Raise ConfigError unless the factory's app can make a snapshot at any entry."""
+    app = simple_app_of(factory)
+    if isinstance(app, FromRaftApp):
+        app.restore(None)
+        try:
+            app.snapshot()
+        except NotImplementedError as error:
+            raise ConfigError(
+                f"the app can neither copy nor fold its state ({error!r}), so a simulation can't compare its states:"
+                " implement copy_snapshot()"
+            ) from None
 
 
 class Judge(Protocol):

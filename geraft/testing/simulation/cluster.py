@@ -32,7 +32,14 @@ from geraft.errors import ConfigError, NodeStopped, NoLeader, NotLeader, Outcome
 from geraft.replicated.sessions import SessionLimits
 from geraft.testing.patience import using_limits
 from geraft.testing.simulation.agenda import Agenda
-from geraft.testing.simulation.app_under_test import AppFactory, Commands, Comparison, can_fold, simple_app_of
+from geraft.testing.simulation.app_under_test import (
+    AppFactory,
+    Commands,
+    Comparison,
+    can_fold,
+    check_makes_snapshots,
+    simple_app_of,
+)
 from geraft.testing.simulation.clients import SimulatedClient
 from geraft.testing.simulation.clock_jumps import RETURN_SECONDS, ClockJumps
 from geraft.testing.simulation.faults import Faults
@@ -136,9 +143,9 @@ class Simulation(World):
     log entries, which would change the run that a known random seed produces.
     clock_jumps: whether wall clocks sometimes jump by hours or years, and stay wrong for some seconds.
     faults: the kinds of faults that occur, and their frequency. By default the seed decides.
-    app_factory: creates your state machine on each node at each start: a SimpleRaftApp, a ReplicatedObject, or a
-    DiskRaftApp in an empty directory. The state machine must produce the same replies and states on all nodes, across
-    restarts and snapshots.
+    app_factory: creates your state machine on each node at each start: a ReplicatedObject, SimpleRaftApp, RaftApp or
+    DiskRaftApp. Its files must be new, or lie in the directory that keep_beside() receives. The state machine must
+    produce the same replies and states on all nodes, across restarts and snapshots.
     commands: the commands for your state machine. Each simulated write uses one of them. You may also pass a function
     that makes a command from a random.Random. geraft.testing.objects.record creates commands from method calls.
     trace: a function that is called with each line of the trace. Simulations with equal arguments produce the same
@@ -172,6 +179,8 @@ class Simulation(World):
     ) -> None:
         if (app_factory is None) != (commands is None or (not callable(commands) and not commands)):
             raise ConfigError("app_factory and commands go together: pass both or neither")
+        if app_factory is not None:
+            check_makes_snapshots(app_factory)
         self.app_factory: AppFactory | None = partial(simple_app_of, app_factory) if app_factory is not None else None
         self.commands = commands
         self.comparison = Comparison(app_factory)

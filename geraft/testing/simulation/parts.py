@@ -412,6 +412,7 @@ class SimulatedParts(NodeComponents):
             kind = HashedRegisters if world.settings.state_check_entries else Registers
             self.registers = kind(self._app_writes, index_of, app)
         raft_app = to_raft_app(self.registers, server.repository)
+        raft_app.keep_beside("")
         if world.own_disks:
             raft_app = RegistersOnDisk(raft_app, self.registers, server.app_disk, self._app_may_fail)
         super().__init__(
