@@ -400,7 +400,7 @@ class SiteSettings(NamedTuple):
     def of_node(self, app: Callable[[], Any]) -> Site:
         """Return the settings that open the node of this Flask or Django site.
 
-        app: the class or factory of the replicated object that the node runs.
+        app: the class or factory of the replicated object or state machine that the node runs.
         """
         shared = {name: getattr(self, name) for name in self._fields if name in Site.__dataclass_fields__}
         backup = None

@@ -452,6 +452,13 @@ class _TrackedNode:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._writer, name)
 
+    def __enter__(self) -> _TrackedNode:
+        self._writer.__enter__()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._writer.__exit__(*error)
+
     def apply(self, command: bytes, *limits: float, **options: float) -> bytes:
         self._note()
         answer: bytes = self._writer.apply(command, *limits, **options)

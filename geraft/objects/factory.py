@@ -10,13 +10,19 @@ from geraft.common.app_base import optional_attribute
 from geraft.errors import ConfigError
 from geraft.objects.replicated import ReplicatedObject, make_stand_in
 from geraft.runtime.extension import extension_of
+from geraft.simple import SimpleRaftApp
 
 if TYPE_CHECKING:
     from geraft.node.opened_node import OpenedNode
 
 
-def app_from_factory(factory: Callable[[], Any]) -> Any:
-    """Call the factory, and return the app. For a replicated object, that is the app that runs it."""
+def app_from_factory(factory: Callable[[], Any] | RaftApp | SimpleRaftApp) -> Any:
+    """Call the factory, and return the app. For a replicated object, that is the app that runs it.
+
+    A site may have an app in place of its factory. That app is returned unchanged.
+    """
+    if isinstance(factory, RaftApp | SimpleRaftApp):
+        return factory
     handle = handle_class(factory)
     if handle is not None:
         return handle.make_app()

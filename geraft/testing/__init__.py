@@ -22,6 +22,7 @@ determinism.py      assert_deterministic: check that the same log gives the same
 object_faults.py    the part of that check for a replicated class, whose commands run only once
 objects.py          calls of a replicated object as bytes, for determinism.py and Simulation
 memory.py           MemoryCluster: a replicated object without nodes, on a clock that the test advances
+memory_machine.py   the same for a site whose state machine is no replicated object
 patience.py         makes geraft's short time limits patient, for slow machines
 pytest_plugin.py    fixtures: a Cluster, a Simulation with your app in it, and patient limits
 """

@@ -83,9 +83,8 @@ def wait_until_it_answers(url: str | urllib.request.Request) -> None:
 
 def test_every_example_folder_has_a_test() -> None:
     folders = {path.name for path in (ROOT / "examples").iterdir() if path.is_dir()}
-    assert (
-        folders == COMMANDS.keys() == {"three_nodes", "flask_site", "django_site", "django_node", "job", "lmdb_store"}
-    )
+    tested = {"three_nodes", "flask_site", "django_site", "django_node", "stock_sites", "job", "lmdb_store"}
+    assert folders == COMMANDS.keys() == tested
     for folder, command in COMMANDS.items():
         sources = "".join(path.read_text() for path in (ROOT / "examples" / folder).glob("*.py"))
         assert command in sources, f"no file of {folder} begins with its command"
@@ -147,6 +146,16 @@ def test_django_site_with_a_raft_node_stores_a_value(start: Start) -> None:
     start(f"{COMMANDS['django_node']} -b {address}")
     url = f"http://{address}/tea"
     wait_until_it_answers(urllib.request.Request(url, data=b"5", method="PUT"))
+    assert urllib.request.urlopen(url, timeout=60).read() == b"5"
+
+
+@pytest.mark.parametrize("framework", ["flask", "django"])
+def test_site_with_a_raft_app_counts_its_stock(start: Start, framework: str) -> None:
+    (address,) = free_addresses(1)
+    start(f"{COMMANDS['stock_sites'].replace('flask', framework)} -b {address}")
+    url = f"http://{address}/stock/tea"
+    wait_until_it_answers(url)
+    assert urllib.request.urlopen(url, data=b"5", timeout=60).read() == b"5"
     assert urllib.request.urlopen(url, timeout=60).read() == b"5"
 
 

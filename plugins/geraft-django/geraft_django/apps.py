@@ -63,10 +63,9 @@ def _import_views() -> None:
 
 
 def _open_node() -> None:
-    from geraft import ReplicatedObject
-    from geraft_django.opened import store
+    from geraft_django.opened import any_store
 
-    store(ReplicatedObject)
+    any_store()
 
 
 def _setting_changed(setting: str, **_: Any) -> None:

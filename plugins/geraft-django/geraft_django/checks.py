@@ -25,6 +25,7 @@ from geraft.sites import OWN_WRITES, PER_REQUEST, SETTING_NAMES, Site, SiteSetti
 from geraft_django import conf
 from geraft_django.db import options
 from geraft_django.fills import batching_locations
+from geraft_django.options import check_structures_for
 
 MIDDLEWARE = "geraft_django.middleware.GeraftMiddleware"
 BACKEND = "geraft_django.cache.GeraftCache"
@@ -93,13 +94,17 @@ def _node(given: SiteSettings) -> Iterator[CheckMessage]:
 
 def _app(make: Callable[[], Any]) -> Iterator[CheckMessage]:
     """Yield or raise the errors in the site's own class."""
-    from geraft import ReplicatedObject
+    from geraft import RaftApp, ReplicatedObject, SimpleRaftApp
     from geraft.objects.app import ObjectApp
     from geraft.structures import Structures
 
-    made = make()
+    made = make() if callable(make) else make
+    if isinstance(made, SimpleRaftApp | RaftApp):
+        check_structures_for(made)
+        return
     if not isinstance(made, ReplicatedObject):
-        yield Error(f"GERAFT: APP makes a {type(made).__name__}, and must make a ReplicatedObject", id="geraft.E002")
+        kinds = "ReplicatedObject, SimpleRaftApp or RaftApp"
+        yield Error(f"GERAFT: APP makes a {type(made).__name__}, and must make a {kinds}", id="geraft.E002")
         return
     if not isinstance(made, Structures) and BACKEND in _backends():
         yield Error(

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
-from typing import Any
+from typing import Any, cast
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -22,9 +22,10 @@ SETTING_FORMAT = 'GERAFT["{}"]'
 KEYS = (*SETTING_NAMES, "APP", "REAL_CACHE_IN_TESTS")
 """The keys of the dict GERAFT. Besides the site settings, it has these two, which have no environment variables:
 
-- APP: The class of the replicated object, or its dotted path, such as "shop.state.Shop". The default class holds the
-  site's databases and caches. If you still need those, derive your class from Structures, and keep the name of the
-  existing data (docs/data/structures.md#your-own-commands). Default: `Structures`.
+- APP: The class of the replicated object or state machine, a function that creates it, or the dotted path of either,
+  such as "shop.state.Shop". The default class holds the site's databases and caches. If you still need those, derive
+  your class from Structures, and keep the name of the existing data (docs/data/structures.md#your-own-commands).
+  Default: `Structures`.
 - REAL_CACHE_IN_TESTS: With True, the caches and sessions of the site's tests are in the real cluster, and not in
   memory. Default: False.
 """
@@ -117,10 +118,11 @@ def site_of(given: SiteSettings) -> Site:
 
 
 def read_app() -> Callable[[], Any]:
-    """Return the class of the cluster's replicated object, or a function that creates the object.
+    """Return the class of the cluster's replicated object or state machine, or a function that creates it.
 
     The value comes from GERAFT["APP"], and is Structures by default. Raises ImproperlyConfigured if it can't be found.
     """
+    from geraft import RaftApp, SimpleRaftApp
     from geraft.structures import Structures
 
     app = getattr(settings, "GERAFT", {}).get("APP") or Structures
@@ -129,7 +131,6 @@ def read_app() -> Callable[[], Any]:
             app = import_string(app)
         except ImportError as error:
             raise ImproperlyConfigured(f"GERAFT: APP {app!r} can't be imported: {error}") from error
-    if not callable(app):
+    if not callable(app) and not isinstance(app, SimpleRaftApp | RaftApp):
         raise ImproperlyConfigured(f"GERAFT: APP must be a class, or the path of one, not {app!r}")
-    made: Callable[[], Any] = app
-    return made
+    return cast(Callable[[], Any], app)

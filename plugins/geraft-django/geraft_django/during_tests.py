@@ -12,6 +12,7 @@ from django.conf import Settings, UserSettingsHolder, settings
 from geraft.threads.late_imports import late_import
 from geraft.threads.per_process import PerProcess
 from geraft_django import conf, opened
+from geraft_django.options import check_structures_for
 
 
 def site_of_caches() -> opened.OpenedSite:
@@ -53,7 +54,9 @@ def _make_store() -> Any:
         from geraft.frameworks.site_store import with_call_options
         from geraft.testing.memory import MemoryCluster
 
-    cluster = MemoryCluster(conf.read_app())
+    app = conf.read_app()
+    check_structures_for(app)
+    cluster = MemoryCluster(app)
     # Tools that freeze time replace time.monotonic. Its jump at the end of a freeze would expire every item.
     cluster.run_by(partial(time.clock_gettime, time.CLOCK_MONOTONIC))
     return with_call_options(conf.read_settings(), cluster.object(), cluster, None)

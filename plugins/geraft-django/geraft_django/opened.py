@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Any, cast, overload
+from typing import Any, overload
 
 import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
@@ -15,6 +15,7 @@ from geraft.threads.late_imports import late_import
 from geraft.web import SiteNames, Visits
 from geraft_django import conf, late
 from geraft_django.db import options
+from geraft_django.options import check_structures_for
 from geraft_django.serving import has_served
 
 visits = Visits()
@@ -30,7 +31,7 @@ def _secret_keys() -> list[str]:
 
 def _open() -> Any:
     with late_import():
-        from geraft.frameworks.site_store import open_store, with_call_options
+        from geraft.frameworks.site_store import node_in, open_store, with_call_options
         from geraft.node.spawning import PREPARATIONS
 
     given = conf.read_settings()
@@ -39,11 +40,10 @@ def _open() -> Any:
     urls = getattr(settings, "ROOT_URLCONF", None)  # each machine may have its own module of settings
     program = urls if isinstance(urls, str) else "django"
     site_keys = mark_site_keys(given.site or program, _secret_keys())
-    opened = open_store(given, conf.read_app(), conf.code_directories(), has_served, site_keys)
-    if not isinstance(opened, geraft.ReplicatedObject):
-        opened.stop()
-        raise ImproperlyConfigured("GERAFT: APP must make a ReplicatedObject, preferably a subclass of Structures")
-    return with_call_options(given, opened, opened.node, visits)
+    app = conf.read_app()
+    check_structures_for(app)
+    opened = open_store(given, app, conf.code_directories(), has_served, site_keys)
+    return with_call_options(given, opened, node_in(opened), visits)
 
 
 _opened: geraft.PerProcess[Any] = geraft.PerProcess(_open)
@@ -55,6 +55,8 @@ _in_tests: list[Any] = []
 def store() -> late.Structures: ...
 @overload
 def store[Object: geraft.ReplicatedObject](kind: type[Object]) -> Object: ...
+@overload
+def store(kind: type[geraft.SimpleRaftApp | geraft.RaftApp]) -> geraft.OpenedNode: ...
 def store(kind: type[Any] | None = None) -> Any:
     """Return the cluster's replicated object, which is a Structures object by default.
 
@@ -62,16 +64,41 @@ def store(kind: type[Any] | None = None) -> Any:
 
     kind: your own class, if the setting APP names one. It gives editors and type checkers the type of the result.
 
+    If APP names a SimpleRaftApp or a RaftApp, the result is the OpenedNode, whose apply(), commit(), apply_many() and
+    read() follow the site's settings:
+
+        store(Stock).apply(b"tea 5")
+
     The first call in a process blocks until the node runs, or until the process that runs it is reached. So call this
     function where you need it, not while a module is imported. Raises ImproperlyConfigured, and the errors of
     geraft.open.
     """
-    found = _in_tests[-1] if _in_tests else _opened.get()
-    if kind is None:
-        kind = late.Structures
+    found = any_store()
+    is_node = not isinstance(found, geraft.ReplicatedObject)
+    if is_node and not (isinstance(kind, type) and issubclass(kind, geraft.ReplicatedObject)):
+        return found
+    kind = kind or late.Structures
     if not isinstance(found, kind):
-        raise ImproperlyConfigured(f"GERAFT: the cluster holds a {type(found).__name__}, not a {kind.__name__}")
-    return cast(Any, found)
+        held = "state machine of bytes" if is_node else type(found).__name__
+        raise ImproperlyConfigured(f"GERAFT: the cluster holds a {held}, not a {kind.__name__}")
+    return found
+
+
+def any_store() -> Any:
+    """Return the result of store(), whatever its class."""
+    return _in_tests[-1] if _in_tests else _opened.get()
+
+
+def site_node() -> Any:
+    """Return the node of the site, or its substitute in a test. Opens it at the first use."""
+    return _node_in(any_store())
+
+
+def _node_in(held: Any) -> Any:
+    with late_import():
+        from geraft.frameworks.site_store import node_in
+
+    return node_in(held)
 
 
 class OpenedSite:
@@ -94,7 +121,7 @@ def opened_site() -> OpenedSite:
     site, held = _site, _in_tests[-1] if _in_tests else _opened.get()
     keys = (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
     if site is None or site.store is not held or site.secret_keys != keys:
-        site = _site = OpenedSite(store(), keys)
+        site = _site = OpenedSite(store(late.Structures), keys)
     return site
 
 
@@ -139,4 +166,4 @@ def forget_store() -> None:
     global _opened
     made, _opened = _opened.made(), geraft.PerProcess(_open)
     if made is not None:
-        made.node.stop()
+        _node_in(made).stop()

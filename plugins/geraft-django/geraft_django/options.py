@@ -29,6 +29,23 @@ def check_backend_options() -> None:
                 check_task_options(alias, entry.get("OPTIONS", {}))
 
 
+def check_structures_for(app: Any) -> None:
+    """Raise ImproperlyConfigured if the app is a state machine of bytes, and a setting needs structures."""
+    from geraft.frameworks.site_store import is_state_machine
+
+    engines = {"SESSION_ENGINE": settings.SESSION_ENGINE}
+    for name, key in (("DATABASES", "ENGINE"), ("CACHES", "BACKEND"), ("STORAGES", "BACKEND"), ("TASKS", "BACKEND")):
+        entries = getattr(settings, name, None)
+        for alias, entry in entries.items() if isinstance(entries, Mapping) else ():
+            engines[f"{name}[{alias!r}]"] = entry.get(key) if isinstance(entry, Mapping) else ""
+    needing = [name for name, engine in engines.items() if str(engine).startswith("geraft_django.")]
+    if needing and is_state_machine(app):
+        raise ImproperlyConfigured(
+            f"a state machine in APP has no structures, so geraft can't hold {', '.join(needing)}: choose another"
+            " backend there, or let APP name Structures or a subclass"
+        )
+
+
 def _check_cache_options(alias: str, options: Any) -> None:
     place = f"CACHES[{alias!r}]"
     _check_mapping(place, options)

@@ -29,7 +29,7 @@ from django.views.decorators.http import require_safe
 from geraft.db.upload_copies import COPIES_BYTES_MAX, UploadCopies
 from geraft.db.upload_names import fits, shortened
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads, uploads_of_site
-from geraft_django import opened
+from geraft_django import late, opened
 from geraft_django.during_tests import are_tests_running
 
 logger = logging.getLogger("geraft.uploads")
@@ -78,7 +78,7 @@ class GeraftStorage(Storage):  # type: ignore[misc]
         """The files of this storage. Opens the site's store at the first use, except in tests."""
         if are_tests_running() and not opened._in_tests:
             return shared_uploads(None, self.database, self.bytes_max)
-        return uploads_of_site(opened.store(), self.database, self.bytes_max)
+        return uploads_of_site(opened.store(late.Structures), self.database, self.bytes_max)
 
     def path(self, name: str) -> str:
         """Return the path of a read-only local copy of the current content. Writes to it are never replicated.

@@ -257,7 +257,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
     @property
     def _store(self) -> Structures:
         # A stale read could miss a task that was just queued, or the result of one that has ended.
-        return store().with_options(exactly_once=True, consistency="linearizable")
+        return store(Structures).with_options(exactly_once=True, consistency="linearizable")
 
     @property
     def _results(self) -> Cache[Any]:

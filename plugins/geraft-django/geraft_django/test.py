@@ -8,6 +8,7 @@ from typing import Any
 
 from geraft.frameworks.site_store import with_call_options
 from geraft.testing.memory import MemoryCluster
+from geraft.testing.memory_machine import site_cluster
 from geraft_django import conf, opened
 
 
@@ -38,12 +39,12 @@ class GeraftTestMixin:
         """Use an in-memory cluster within the block, like GeraftTestMixin does, for example in a pytest fixture.
         Yields the cluster."""
         given = conf.read_settings()
-        cluster = MemoryCluster(conf.read_app())
-        opened._in_tests.append(with_call_options(given, cluster.object(), cluster, opened.visits))
-        try:
-            yield cluster
-        finally:
-            opened._in_tests.pop()
+        with site_cluster(conf.read_app()) as cluster:
+            opened._in_tests.append(with_call_options(given, cluster.object(), cluster, opened.visits))
+            try:
+                yield cluster
+            finally:
+                opened._in_tests.pop()
 
     @classmethod
     def setUpClass(cls) -> None:

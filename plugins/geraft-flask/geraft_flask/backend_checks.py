@@ -9,6 +9,8 @@ from typing import Any
 from werkzeug.local import LocalProxy
 
 from geraft.errors import ConfigError
+from geraft.structures import Structures
+from geraft_flask.own_databases import databases_in
 
 SESSIONS_WITHOUT_CACHELIB = ("0.1", "0.2", "0.3", "0.4", "0.5", "0.6")
 """The releases of Flask-Session that ignore the type "cachelib". Flask then blames a missing secret key."""
@@ -20,6 +22,35 @@ def check_name_and_store(name: object, store: object) -> None:
         raise ConfigError(f"the name of a cache must be text that is not empty, not {name!r}")
     if store is not None and not isinstance(store, LocalProxy) and not hasattr(store, "cache_get"):
         raise ConfigError(f"store must be a Structures object, such as current_geraft, not a {type(store).__name__}")
+
+
+def needs_structures(feature: str) -> ConfigError:
+    """Return the error for a feature that the site's class can't hold."""
+    return ConfigError(
+        f"{feature} needs the class Structures or a subclass, but the site's node runs another class: call Geraft(app),"
+        ' and give that class a node of its own, as in Geraft(app, Stock, prefix="STOCK")'
+    )
+
+
+def checked_structures(store: Any, feature: str) -> Structures:
+    """Return the site's object. Raises ConfigError unless it has structures."""
+    if not isinstance(store, Structures):
+        raise needs_structures(feature)
+    return store
+
+
+def setting_with_structures(config: Mapping[str, Any], directory: str, prefix: str) -> str:
+    """Return the name of a setting that keeps data in the structures of this node; "" if there is none."""
+    uses = {"the database of SQLAlchemy": any(databases_in(config, directory, prefix).names)}
+    if prefix == "GERAFT":
+        uses |= {
+            "CACHE_TYPE": str(config.get("CACHE_TYPE")).startswith("geraft_flask.")
+            and "store" not in (config.get("CACHE_OPTIONS") or ()),
+            "SESSION_CACHELIB": getattr(config.get("SESSION_CACHELIB"), "_store", False) is None,
+            "RATELIMIT_STORAGE_URI": str(config.get("RATELIMIT_STORAGE_URI")).startswith("geraft://")
+            and "store" not in (config.get("RATELIMIT_STORAGE_OPTIONS") or ()),
+        }
+    return next((name for name, is_used in uses.items() if is_used), "")
 
 
 def check_flask_session(config: Mapping[str, Any]) -> None:

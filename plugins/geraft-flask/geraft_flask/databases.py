@@ -18,6 +18,7 @@ from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.sites import NODE_FINDERS, SiteNode
+from geraft_flask.backend_checks import checked_structures
 from geraft_flask.site_nodes import HAS_SERVED, NODES, FlaskNode, all_nodes, has_node, node_of
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ def _is_named(node: FlaskNode, directory: str) -> bool:
 
 
 def _open(node: FlaskNode) -> SiteNode:
-    store = node.store()
+    store = checked_structures(node.store(), "a database")
     if not hasattr(store.node, "lock_path"):
         raise ConfigError("a cluster in memory has no databases: let tests use the URL sqlite:// instead")
     consistency = node.settings().consistency

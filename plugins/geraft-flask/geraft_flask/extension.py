@@ -10,15 +10,16 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 from flask import Flask, current_app, has_app_context
 from werkzeug.local import LocalProxy
 
-from geraft import PerProcess, ReplicatedObject
+from geraft import OpenedNode, PerProcess, RaftApp, ReplicatedObject, SimpleRaftApp
 from geraft.errors import ConfigError
 from geraft.frameworks.preloading import preload
+from geraft.frameworks.site_store import node_in
 from geraft.node.web_servers import open_with_web_server
 from geraft.sites import OWN_WRITES
 from geraft.structures import Structures
 from geraft.web import SiteNames
 from geraft_flask.answers import answer_errors
-from geraft_flask.backend_checks import check_flask_session
+from geraft_flask.backend_checks import check_flask_session, checked_structures
 from geraft_flask.commands import command_for
 from geraft_flask.databases import mark_requests
 from geraft_flask.own_writes import watch_visits
@@ -28,17 +29,20 @@ from geraft_flask.site_nodes import has_node, node_of
 if TYPE_CHECKING:
     from geraft.testing.memory import MemoryCluster
 
-Object = TypeVar("Object", bound=ReplicatedObject)
+Object = TypeVar("Object", bound=ReplicatedObject | OpenedNode)
+type StateMachine = SimpleRaftApp | RaftApp | Callable[[], SimpleRaftApp | RaftApp]
 
 
 class Geraft(Generic[Object]):
-    """A replicated object inside a Flask site.
+    """A replicated object or a state machine inside a Flask site.
 
         geraft = Geraft(app)                      # dicts, locks, queues ...: geraft.structures
         geraft = Geraft(app, Bank)                # your own ReplicatedObject
+        geraft = Geraft(app, Stock)               # your own SimpleRaftApp, RaftApp or DiskRaftApp
         geraft = Geraft(); geraft.init_app(app)   # later, for an application factory
 
-    make: the class of the object, or a function that creates the object.
+    make: the class of the object, or a function that creates the object. For a SimpleRaftApp or a RaftApp, the site's
+    object is the OpenedNode, whose apply(), commit(), apply_many() and read() follow the site's settings.
     prefix: the prefix of the extension's settings, GERAFT by default. Two extensions in one site need different
     prefixes.
 
@@ -55,6 +59,14 @@ class Geraft(Generic[Object]):
 
     @overload
     def __init__(self: Geraft[Structures], app: Flask | None = None, *, prefix: str = "GERAFT") -> None: ...
+    @overload
+    def __init__(
+        self: Geraft[OpenedNode], app: Flask | None, make: StateMachine, *, prefix: str = "GERAFT"
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Geraft[OpenedNode], app: Flask | None = None, *, make: StateMachine, prefix: str = "GERAFT"
+    ) -> None: ...
     @overload
     def __init__(self, app: Flask | None, make: Callable[[], Object], *, prefix: str = "GERAFT") -> None: ...
     @overload
@@ -103,10 +115,10 @@ class Geraft(Generic[Object]):
         """Close the object in this process, if it is open. Another process then takes the node over."""
         opened = self._here().made()
         if opened is not None:
-            opened.node.stop()
+            node_in(opened).stop()
 
     @contextmanager
-    def cluster_in_memory(self) -> Iterator[MemoryCluster[Object]]:
+    def cluster_in_memory(self) -> Iterator[MemoryCluster[Any]]:
         """Let the site use a cluster in memory within the block, for tests. No node runs.
 
             with geraft.cluster_in_memory() as cluster:
@@ -117,15 +129,15 @@ class Geraft(Generic[Object]):
         To simulate an outage, set `cluster.unreachable = NoLeader("cut off")`, with the class from geraft.errors. Every
         call to the cluster then raises that exception.
         """
-        from geraft.testing.memory import MemoryCluster
+        from geraft.testing.memory_machine import site_cluster
 
         extensions, name = self._app().extensions, self._prefix.lower()
-        cluster = MemoryCluster(cast(Callable[[], Object], self._make))
-        before, extensions[name] = extensions[name], PerProcess(cluster.object)
-        try:
-            yield cluster
-        finally:
-            extensions[name] = before
+        with site_cluster(self._make) as cluster:
+            before, extensions[name] = extensions[name], PerProcess(cluster.object)
+            try:
+                yield cluster
+            finally:
+                extensions[name] = before
 
     def _app(self) -> Flask:
         app = self._apps[0] if len(self._apps) == 1 else None
@@ -158,6 +170,7 @@ def own_name(name: str, app: Flask | None = None) -> str:
     store = object_of(app)
     names: SiteNames | None = app.extensions.get(NAMES)
     if names is None or names.store is not store:
+        checked_structures(store, "a cache, a session or a rate limit")
         names = app.extensions[NAMES] = SiteNames(store, secret_keys_of(app), read_settings(app.config).site)
     return names.own(name)
 

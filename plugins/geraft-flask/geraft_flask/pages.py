@@ -11,8 +11,9 @@ from flask import Blueprint, Flask, Response, current_app, jsonify, request
 from flask.blueprints import BlueprintSetupState
 from werkzeug.wsgi import get_path_info
 
+from geraft.frameworks.site_store import node_in
 from geraft.web import readiness, status_of
-from geraft_flask.extension import current_geraft, object_of
+from geraft_flask.extension import object_of
 
 if TYPE_CHECKING:
     from _typeshed.wsgi import StartResponse, WSGIEnvironment
@@ -53,9 +54,9 @@ def _node_of(app: Flask) -> Any:
     """Return the site's node. Only to open it does this use a context, whose end runs the site's teardown hooks."""
     holder = app.extensions.get("geraft")
     if holder is not None and holder.made() is not None:
-        return holder.get().node
+        return node_in(holder.get())
     with app.app_context():  # the function that makes the object may use current_app
-        return object_of(app).node
+        return node_in(object_of(app))
 
 
 @pages.record
@@ -93,7 +94,7 @@ def _probe_view(app: Flask, environ: WSGIEnvironment, subdomain: str | None) -> 
 @pages.get("/status")
 def status() -> Response:
     """The complete status of the node."""
-    return jsonify(status_of(current_geraft.node))
+    return jsonify(status_of(node_in(object_of(current_app))))
 
 
 @pages.get("/metrics")
@@ -105,6 +106,6 @@ def metrics() -> Response:
         return current_app.response_class("this page needs the plugin geraft-prometheus\n", 501, mimetype="text/plain")
     from geraft.doctor.page_read import status_after_read
 
-    node = current_geraft.node
+    node = node_in(object_of(current_app))
     page = page_of(status_after_read(node), node.measurements(), request.args.getlist("name[]"))
     return current_app.response_class(page, content_type="text/plain; version=0.0.4")

@@ -14,12 +14,13 @@ from flask import Flask, has_request_context
 from geraft import PerProcess
 from geraft.errors import ConfigError
 from geraft.frameworks.own_class import check_default_class
-from geraft.frameworks.site_store import open_store, with_call_options
+from geraft.frameworks.site_store import is_state_machine, node_in, open_store, with_call_options
 from geraft.node.opener import mark_site_keys
 from geraft.settings.url_sites import LOADED_SITES
 from geraft.sites import OWN_WRITES, Site, SiteSettings
 from geraft.structures import Structures
 from geraft.web import Visits
+from geraft_flask.backend_checks import needs_structures, setting_with_structures
 from geraft_flask.settings import check_variables, read_settings, secret_keys_of
 
 NODES = "geraft nodes"
@@ -53,8 +54,11 @@ class FlaskNode:
     def set_up(self, make: Callable[[], Any], visits: Visits | None) -> PerProcess[Any]:
         """Name the node's class, and return the holder of its object.
 
-        Raises ConfigError if the node is open already, with another class or other settings.
+        Raises ConfigError if the node is open already, with another class or other settings, or if a setting needs
+        structures that the class lacks.
         """
+        if isinstance(make, type) or not callable(make):  # a function may need the loaded site, so it runs later
+            self._check_features(make)
         opened = self._opened.made()
         if opened is not None:
             _check_unchanged(opened[0], self.settings().of_node(make))
@@ -64,12 +68,17 @@ class FlaskNode:
             holder.get()  # so that Geraft.stop() finds the object
         return holder
 
+    def _check_features(self, make: Callable[[], Any]) -> None:
+        setting = setting_with_structures(self.config, self.settings().directory, self.prefix)
+        if setting and is_state_machine(make):
+            raise needs_structures(setting)
+
     def _with_options(self, visits: Visits | None) -> Any:
         settings = self.settings()
         if settings.consistency == OWN_WRITES and self.is_set_up and visits is None:
             raise ConfigError(f"{self.prefix}_CONSISTENCY = {OWN_WRITES!r} must be set before init_app")
         _, store = self._opened.get()
-        return with_call_options(settings, store, store.node, visits)
+        return with_call_options(settings, store, node_in(store), visits)
 
     def _open(self) -> tuple[Site, Any]:
         settings = self.settings()
@@ -80,6 +89,7 @@ class FlaskNode:
             )
         if not self.is_set_up:
             check_default_class(settings.directory)
+        self._check_features(self._make)
         site_keys = mark_site_keys(settings.site or self._app.name, secret_keys_of(self._app))
         store = open_store(settings, self._make, [self._app.root_path], self._is_serving, site_keys)
         return settings.of_node(self._make), store

@@ -13,12 +13,13 @@ from werkzeug import Response, wsgi
 
 from geraft.db.upload_copies import COPIES_BYTES_MAX, UploadCopies
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, uploads_of_site
-from geraft_flask.extension import current_geraft
+from geraft_flask.backend_checks import checked_structures
+from geraft_flask.extension import object_of
 
 
 def files(bytes_max: int | str = BYTES_MAX) -> Uploads:
     """Return the files of the current site. Within Geraft.cluster_in_memory() they are in memory too."""
-    return uploads_of_site(current_geraft, "uploads", bytes_max)
+    return uploads_of_site(checked_structures(object_of(current_app), "an upload"), "uploads", bytes_max)
 
 
 def save(name: str, source: IO[bytes], *, overwrite: bool = False, bytes_max: int | str = BYTES_MAX) -> str:

@@ -316,7 +316,7 @@ def test_the_examples_of_the_guide_work(tmp_path: Path, monkeypatch: pytest.Monk
     page = (Path(__file__).resolve().parents[3] / "docs" / "sites/flask.md").read_text()
     try:
         for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
-            if not code.startswith(("# board.py", "# state.py")):  # see test_flask_manual.py and test_first_class.py
+            if not code.startswith(("# board.py", "# state.py", "# flask_shop.py")):  # other tests run these
                 exec(code, names)
         names["app"].secret_key = "for tests"
         assert names["app"].test_client().post("/visits").text == "1"
