@@ -14,7 +14,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from geraft.admin.command import Failed
@@ -23,7 +23,7 @@ from geraft.backups.location import NAME, BackupDirectory, history_of
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, read_app_state, read_verified_head
 from geraft.cli.log import read_batches, read_groups
 from geraft.cli.log_comparison import LogComparison
-from geraft.cli.log_stores import find_store, open_log_store
+from geraft.cli.log_stores import find_store, open_log_store, open_snapshot_of_node
 from geraft.cli.progress import progress_bar
 from geraft.cli.saved_log import SavedLog, SegmentMismatch
 from geraft.cli.times import local_time
@@ -110,13 +110,18 @@ def _followed(moment: Moment, log: RaftStorage, last_index: int, at: datetime | 
 
 @contextmanager
 def moment_in_backup(
-    source: str, at: datetime | None, key_file: Path | None, log_place: Path | None = None
+    source: str,
+    at: datetime | None,
+    key_file: Path | None,
+    log_place: Path | None = None,
+    factory: Callable[[], Any] | None = None,
 ) -> Iterator[Moment]:
     """Yield the last moment up to `at` that a backup reaches. Raises Failed and StorageError.
 
     source: as for fetched_backup. The segments beside a backup are used too, unless its own URL is given without `at`
     and log_place.
     log_place: the directory of a stopped node. Its log must agree with the segments, and the longer of both is used.
+    factory: creates the app, which may have to read the snapshots of that node.
     """
     with ExitStack() as stack:
         above, _, name = source.rpartition("/")
@@ -143,7 +148,7 @@ def moment_in_backup(
             if not head.sessions:
                 raise Failed("the backup is from an earlier geraft and lacks data that --log needs: leave --log out")
             log, state = stack.enter_context(open_log_store(log_place))
-            moment = _continued_by_node(moment, log_place, log, state, at)
+            moment = _continued_by_node(moment, log_place, log, state, at, factory)
         history = history_of(head)
         key = str(key_file or "")
         place = _find_segments(url, history) if at or log_place or not is_named else None
@@ -195,14 +200,19 @@ def _temporary_log(cluster_id: str, begin: Snapshot) -> Iterator[RaftStorage]:
 
 
 def _continued_by_node(
-    moment: Moment, place: Path, log: RaftStorage, state: StoredState, at: datetime | None
+    moment: Moment,
+    place: Path,
+    log: RaftStorage,
+    state: StoredState,
+    at: datetime | None,
+    factory: Callable[[], Any] | None,
 ) -> Moment:
     """Return the moment that a node's log leads to, from the backup or else from a snapshot of the node."""
     last = moment.last_entry
     if state.identity is None or state.identity.cluster_id != moment.cluster_id:
         raise Failed(f"{place} belongs to another cluster than the backup")
     if last.index < state.base.index:
-        return _in_store(place, log, state, find_snapshots(log), at)
+        return _in_store(place, log, state, find_snapshots(log), at, factory)
     if last.index > state.last_entry.index:
         raise Failed(
             f"the log in {place} has entries {state.first_index} to {state.last_entry.index}, and the backup ends at"
@@ -213,7 +223,7 @@ def _continued_by_node(
     else:
         joint = next((Stamp.of_snapshot(one) for one in state.snapshots if one.index == last.index), None)
     if joint is None:  # The store has only the term of that entry, which a reset node may have used twice.
-        return _in_store(place, log, state, find_snapshots(log), at)
+        return _in_store(place, log, state, find_snapshots(log), at, factory)
     assert moment.begin is not None
     if not joint.matches(Stamp.of_snapshot(moment.begin)):
         raise Failed(
@@ -290,12 +300,19 @@ def _copy_running_log(path: Path, target: Path) -> None:
         raise Failed(f"{path} can't be copied to {target.parent}: {error}") from error
 
 
-def _in_store(place: Path, log: RaftStorage, state: StoredState, snapshots_path: str, at: datetime | None) -> Moment:
+def _in_store(
+    place: Path,
+    log: RaftStorage,
+    state: StoredState,
+    snapshots_path: str,
+    at: datetime | None,
+    factory: Callable[[], Any] | None = None,
+) -> Moment:
     cluster_id = state.identity.cluster_id if state.identity is not None else ""
     moments = [] if state.base.index else [Moment(cluster_id, None, partial(iter, ()), None, EntryId(0, 0), EPOCH)]
     for one in state.snapshots:
         if one.index >= state.base.index:
-            chunks = partial(_read_snapshot, snapshots_path, one)
+            chunks = partial(_read_snapshot, snapshots_path, one, factory)
             written_at = _time_of(time_in_session_table(one.sessions).wall_us)
             moments.append(Moment(cluster_id, one, chunks, None, one.last_entry, written_at))
     if not (usable := [one for one in moments if at is None or one.at <= at]):
@@ -304,12 +321,10 @@ def _in_store(place: Path, log: RaftStorage, state: StoredState, snapshots_path:
     return _followed(usable[-1], log, state.last_entry.index, at)
 
 
-def _read_snapshot(snapshots_path: str, record: Snapshot) -> Iterator[bytes]:
+def _read_snapshot(snapshots_path: str, record: Snapshot, factory: Callable[[], Any] | None) -> Iterator[bytes]:
     """Yield a node's snapshot. Raises Failed at its end if it is not the one that the log store has recorded."""
-    from geraft.pages.snapshots.references import open_stored_snapshot
-
     size_bytes, checksum = 0, 0
-    for chunk in open_stored_snapshot(snapshots_path, record.index):
+    for chunk in open_snapshot_of_node(snapshots_path, record, factory):
         size_bytes += len(chunk)
         checksum = crc32(chunk, checksum)
         yield chunk

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import click
 
-from geraft.admin.command import Failed
+from geraft.admin.command import Failed, explain_state_errors, make_app
+from geraft.errors import StorageError
 from geraft.plugins import STORES, find, names
 from geraft.storage.peeking import LOG_NAMES
 
 if TYPE_CHECKING:
+    from geraft.core.snapshots import Snapshot
     from geraft.storage.base import RaftStorage, StoredState
 
 STORAGES = [*LOG_NAMES, "memory"]
@@ -119,3 +121,27 @@ def open_log_store(place: Path) -> Iterator[tuple[RaftStorage, StoredState]]:
         yield storage, state
     finally:
         storage.close()
+
+
+def open_snapshot_of_node(directory: str, record: Snapshot, factory: Callable[[], Any] | None) -> Iterator[bytes]:
+    """Return a snapshot of a stopped node in chunks. Raises Failed and StorageError.
+
+    A RaftApp chooses the format and the place of its snapshots. So unless a FileRepository in the directory has the
+    recorded bytes, a new app of the factory reads them. A DiskRaftApp would have to open the node's state for that.
+    """
+    from geraft.app import DiskRaftApp, RaftApp
+    from geraft.pages.snapshots.references import open_stored_snapshot
+    from geraft.runtime.snapshots.snapshot_catalogue import measure
+
+    def is_in_repository() -> bool:
+        with suppress(StorageError):
+            return measure(open_stored_snapshot(directory, record.index)) == (record.size_bytes, record.checksum)
+        return False
+
+    app = None if factory is None or is_in_repository() else make_app(factory)
+    if not isinstance(app, RaftApp) or isinstance(app, DiskRaftApp):
+        yield from open_stored_snapshot(directory, record.index)
+        return
+    app.keep_beside(directory)
+    with explain_state_errors(directory):
+        yield from app.open_snapshot(record.index)

@@ -23,7 +23,7 @@ from geraft.admin.command import (
     make_app,
 )
 from geraft.cli.data import print_data, structures_over
-from geraft.cli.log_stores import open_log_store
+from geraft.cli.log_stores import open_log_store, open_snapshot_of_node
 from geraft.cli.progress import progress_bar
 from geraft.errors import ClassEdited, GeraftError
 from geraft.files import new_file
@@ -108,9 +108,8 @@ def replay(
     Example: earlier content of a geraft.sql database
       geraft replay n1 geraft.sql:Database --to 5000 --snapshot-to then.db && sqlite3 then.db
     """
-    from geraft.app import DiskRaftApp, RaftApp
+    from geraft.app import RaftApp
     from geraft.objects.factory import object_class_of, open_empty
-    from geraft.pages.snapshots.references import open_stored_snapshot
     from geraft.simple import SimpleRaftApp, to_raft_app
 
     made = make_app(factory)
@@ -139,14 +138,9 @@ def replay(
         app = to_raft_app(made) if isinstance(made, SimpleRaftApp) else made
         app.keep_beside(os.path.join(scratch, "snapshots"))
         stack.callback(open_empty(app))
-        if start and isinstance(made, SimpleRaftApp | DiskRaftApp):
-            app.save_snapshot(open_stored_snapshot(str(kept), start), start)
-        elif start and not has_snapshot(app, start):
-            of_node = make_app(factory)  # only the app can read the format of its files
-            of_node.keep_beside(str(kept))
-            with explain_state_errors(place):
-                app.save_snapshot(of_node.open_snapshot(start), start)
         with explain_state_errors(place):
+            if snapshot is not None and not has_snapshot(app, start):
+                app.save_snapshot(open_snapshot_of_node(str(kept), snapshot, factory), start)
             app.install_snapshot(start or None)
         judge = apply_log(app, storage, snapshot, to).hash_checker
         origin = f" on the snapshot of entry {start}" if start else ""

@@ -190,7 +190,7 @@ def restore(
         start = f"start the site, whose members are {', '.join(sorted(voters))}"
     with (
         restoring(data_dir, log_name(storage)) as temporary,
-        moment_in_backup(source, at, key_file, log_place) as moment,
+        moment_in_backup(source, at, key_file, log_place, factory) as moment,
     ):
         if (site := current_site()) is not None and site.is_alone and _is_assumed("voters"):
             check_members(node_id, moment.member_ids(), "the backup")

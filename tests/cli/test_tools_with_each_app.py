@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,10 +20,12 @@ import geraft
 from geraft.admin.command import AppFactoryParam
 from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.cli import main
+from geraft.errors import ConfigError
 from geraft.testing.cluster import Cluster, free_addresses, wait_until
 from geraft.testing.determinism import assert_deterministic
 from geraft.testing.disk_apps import assert_survives_crashes
-from geraft.testing.simulation import Simulation
+from geraft.testing.memory_machine import site_cluster
+from geraft.testing.simulation import Simulation, SimulationFailed
 from geraft.threads.native import monotonic
 
 pytest.importorskip("fsspec", reason="the extra fsspec installs it")
@@ -117,6 +119,23 @@ def restore_log(past: Past) -> None:
     assert restored_sum(past, "full", "--log", past.directory / "n1", "--at", past.at.isoformat()) == b"111"
 
 
+def restore_cut_log(past: Past) -> None:
+    """The log of the node no longer continues the backup, so the restore begins with a snapshot of the node."""
+    (address,) = free_addresses(1)
+    config = geraft.Config(trailing_entries=0)
+    with (
+        placed(Path("old" if past.kind is plain_apps.OnDisk else "own").absolute()),
+        geraft.open("old", past.kind, id="n1", members={"n1": address}, config=config) as node,
+    ):
+        run("backup", "full", "--seeds", address)
+        assert node.raft_node is not None
+        for _ in range(3):
+            node.apply(b"1", 60)
+            node.raft_node.take_snapshot(60)
+        node.apply(b"10", 60)
+    assert restored_sum(past._replace(directory=Path.cwd()), "full", "--log", "old") == b"13"
+
+
 def verify_backup(past: Past) -> None:
     (nobody,) = free_addresses(1)
     options = "--app", past.app, "--app-is-isolated", "--json", "--seeds", nobody, "--timeout", "0.1"
@@ -167,10 +186,13 @@ def simulation(past: Past) -> None:
     assert int(total) > 0
 
 
-TOOLS = [
-    *(restore, restore_full, restore_at, restore_log, verify_backup, replay, serve, check_app, simulate),
-    *(deterministic, simulation),
-]
+def memory_cluster(past: Past) -> None:
+    with site_cluster(past.kind) as cluster:
+        assert cluster.apply(b"7") == cluster.read(b"sum") == b"7"
+
+
+RESTORES = [restore, restore_full, restore_at, restore_log, restore_cut_log, verify_backup]
+TOOLS = [*RESTORES, replay, serve, check_app, simulate, deterministic, simulation, memory_cluster]
 
 
 @pytest.mark.parametrize("tool", TOOLS, ids=lambda tool: tool.__name__)
@@ -187,6 +209,37 @@ def test_crash_check_works_with_only_the_required_methods(tmp_path: Path) -> Non
         plain_apps.OnDisk, tmp_path, COMMANDS, queries=[b"sum"], lose_power=lambda *_: None
     )
     assert counts.disks > 0
+
+
+class FoldsTwice(plain_apps.Beside):
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        super().fold_snapshot(old_snapshot_index, [*requests, *requests], snapshot_index)
+
+
+class NeverFolds(plain_apps.Beside):
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        raise NotImplementedError
+
+
+class UsesTime(plain_apps.Beside):
+    def time_passed(self, time: geraft.LogTime, entry_index: int) -> None:
+        pass
+
+
+def test_simulation_finds_a_wrong_fold() -> None:
+    with pytest.raises(SimulationFailed, match="not deterministic"):
+        Simulation(2, seconds=2, app_factory=FoldsTwice, commands=COMMANDS).run()
+
+
+@pytest.mark.parametrize("past", [plain_apps.Beside], indirect=True, ids=["Beside"])
+@pytest.mark.parametrize("kind", [NeverFolds, UsesTime])
+def test_app_that_can_neither_copy_nor_fold_is_refused(past: Past, kind: type, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="neither copy nor fold"):
+        Simulation(1, app_factory=kind, commands=COMMANDS)
+    node = "--id", "n1", "--data-dir", str(tmp_path / "new"), "--bootstrap", "n1=127.0.0.1:1"
+    done = run_here("restore", str(past.directory / "bucket"), "--app", f"{__name__}:{kind.__name__}", *node)
+    assert done.returncode == 1 and "neither copy nor fold" in done.stderr
+    assert not list(tmp_path.rglob("log.db"))
 
 
 def test_each_command_that_takes_an_app_is_among_the_tools() -> None:
