@@ -77,7 +77,7 @@ class Launcher:
         master = os.getppid() if is_web_server() else 0  # a restarted server may have other data files too
         paths = [os.path.realpath(path) for path in (sys.executable or "", *sys.path)]
         surroundings = master, paths, sorted(os.environ.items())
-        self.digest = hashlib.sha256(pickled([start]) + ascii(surroundings).encode()).hexdigest()
+        self.digest = hashlib.sha256(pickled([start], for_digest=True) + ascii(surroundings).encode()).hexdigest()
 
     def launch(self, lock: FileLock, timeout_seconds: float) -> None:
         """Pass the lock of the store to a new node process, and block until its node runs.
@@ -147,11 +147,16 @@ def wait_until_unused_process_ends(storage: DiskStorage) -> None:
         sleep(WATCH_SECONDS)
 
 
-def pickled(values: Iterable[object]) -> bytes:
-    pickler = pickle.Pickler(output := io.BytesIO())
-    pickler.fast = True  # equal values give equal bytes, whether or not they are the same objects
+def pickled(values: Iterable[object], *, for_digest: bool = False) -> bytes:
+    """Return one pickle for each value. Raises ConfigError.
+
+    for_digest: give equal values equal bytes. Never load such a pickle: it copies an object for each reference to it.
+    """
+    output = io.BytesIO()
     try:
         for value in values:
+            pickler = pickle.Pickler(output)
+            pickler.fast = for_digest
             pickler.dump(value)
     except (pickle.PicklingError, AttributeError, TypeError, ValueError) as error:
         raise ConfigError(

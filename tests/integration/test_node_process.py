@@ -10,10 +10,12 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import pytest
+from site_machines import SOURCE
 
 import geraft
 from geraft.errors import AddressInUse, ConfigError
@@ -332,6 +334,18 @@ def test_class_that_can_not_be_imported_is_rejected_before_anything_is_written(t
     with pytest.raises(ConfigError, match="must be able to import the class"):
         geraft.open(tmp_path / "n1", lambda: Structures(), members={"n1": "127.0.0.1:0"}, role="spawn")
     assert list(tmp_path.iterdir()) == []
+
+
+def test_node_process_writes_to_and_reads_from_one_copy_of_a_given_app(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geraft.opening.by_name", {})  # a node process can't import the local types of other tests
+    (tmp_path / "spawned_machines.py").write_text(SOURCE)
+    monkeypatch.syspath_prepend(tmp_path)
+    app = import_module("spawned_machines").adapted()
+    app.app.restore(None)
+    with geraft.open(tmp_path / "n1", app, id="n1", members={"n1": free_addresses(1)[0]}, role="spawn") as node:
+        assert (node.apply(b"tea 5"), node.read(b"tea")) == (b"5", b"5")
 
 
 def test_command_leaves_the_node_to_servers_and_not_to_scripts(start: Start) -> None:
