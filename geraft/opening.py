@@ -12,7 +12,6 @@ from typing import Any, Literal, overload
 import geraft.storage
 from geraft.app import AppHandle, RaftApp, handle_class
 from geraft.backups.settings import ContinuousBackup
-from geraft.common.app_base import class_name_of, declared_name_of
 from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.names import check_id, checked_addresses, checked_members, is_loopback, join_address, split_address
@@ -31,11 +30,12 @@ from geraft.objects.registry import by_name, observers, register_again
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.snapshots import advise_name
 from geraft.plugins import STORES, names
+from geraft.runtime.extension import bound_name_of, extension_of
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import LOG_NAMES, RaftStorage, SqliteStorage
-from geraft.storage.app_record import check_declared_name
+from geraft.storage.app_record import check_app_record
 from geraft.storage.disk import DiskStorage
 from geraft.storage.node_files import kinds_of_other_logs
 from geraft.threads.late_imports import late_import
@@ -210,7 +210,7 @@ def open(
         raise ConfigError(f"members must include this node, {id!r}, not only {sorted(founders)}")
     join = tuple(join) if join is not None and not isinstance(join, str) else join
     if role != "attach" and apps.kind is None:  # also if another process runs the node, as this one may take it over
-        check_declared_name(storage_in(directory).path, apps.name)
+        check_app_record(storage_in(directory).path, apps.name)
     launcher = None
     if role == "spawn" and not own_launch:  # the modules that a node process imports may make the same call
         places = {
@@ -312,7 +312,7 @@ class _AppSource:
                 )
         self.kind = object_class_of(made)
         self.app_class = self.kind or type(made)
-        self.name = declared_name_of(made) or class_name_of(made)
+        self.name = bound_name_of(made, extension_of(made))
         self._unused = made
 
     def check(self, storage: RaftStorage) -> None:

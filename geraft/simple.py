@@ -11,10 +11,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
-from geraft.common.app_base import AppBase
+from geraft.common.app_base import AppBase, apps_in, is_included_app
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
-from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of
+from geraft.replicated.whole_commands import WholeCommands
+from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of, is_users_machine
 from geraft.storage.snapshot_repositories import (
     CHUNK_BYTES,
     FileRepository,
@@ -174,7 +175,17 @@ class SimpleAdapter(RaftApp, OffersExtras):
         self._token: object | None = None  # from the first use of the place on
         self.reads_in_callers = app.reads_in_callers
         self.state_hash_version = app.state_hash_version
-        self._process_write = app.process_write  # looked up once, as it is called for every write
+        self.commands: WholeCommands | None = None
+        self._process_read: Callable[[bytes], bytes] = app.process_read
+        self._process_write: Callable[[bytes, int], bytes | tuple[bytes, MakeSnapshot]] = app.process_write
+        self._time_passed: Callable[[LogTime, int], None] = app.time_passed
+        self._feature_level_raised: Callable[[int], None] = app.feature_level_raised
+        if is_users_machine(app, extension_of(app)):
+            commands = self.commands = WholeCommands(takes_turns=app.reads_in_callers)
+            self._process_read = commands.reading(app.process_read)
+            self._process_write = commands.changing(app.process_write)
+            self._time_passed = commands.changing(app.time_passed)
+            self._feature_level_raised = commands.changing(app.feature_level_raised)
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
 
@@ -213,7 +224,7 @@ class SimpleAdapter(RaftApp, OffersExtras):
         """Accept any place for snapshots, because a wrapper stores them durably."""
         self._is_stored_by_wrapper = True
 
-    def _check_place(self, *, takes: bool) -> None:
+    def _check_not_shared(self, *, takes: bool) -> None:
         """Raise ConfigError if another adapter has used this adapter's place since.
 
         takes: whether this use counts. The adapter of a stopped node is never used again, so it raises nothing.
@@ -232,34 +243,43 @@ class SimpleAdapter(RaftApp, OffersExtras):
         if takes and self._token is None:
             self._token = _place_users[place] = object()
 
-    def save_in_repository(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        """Save the snapshot. Raises ConfigError if a restart could lose it."""
+    def check_is_placed(self) -> None:
+        """Raise ConfigError if a restart would lose the snapshots."""
         if not (self._is_placed or self._is_stored_by_wrapper):
             raise ConfigError(
                 f"{type(self.app).__name__} has no durable place for its snapshots: pass keep_beside() on to it, or"
                 " use to_raft_app(app, FileRepository(directory)). If its wrapper stores the snapshots by itself, set"
                 " durable_snapshots = True in the wrapper's class"
             )
-        self._check_place(takes=True)
+
+    def save_in_repository(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
+        """Save the snapshot. Raises ConfigError if a restart could lose it."""
+        self.check_is_placed()
+        self._check_not_shared(takes=True)
         self.repository.save(snapshot_index, chunks)
 
     def open_in_repository(self, snapshot_index: int) -> Iterator[bytes]:
         """Return the saved chunks."""
-        self._check_place(takes=False)
+        self._check_not_shared(takes=False)
         return self.repository.open(snapshot_index)
 
     def process_read(self, request: bytes) -> bytes:
-        return self.app.process_read(request)
+        return self._process_read(request)
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
         answer = self._process_write(request, entry_index)
         return answer if isinstance(answer, tuple) else (answer, _NO_SNAPSHOT)
 
     def _geraft_extension(self, outer: object) -> NodeExtension:
-        return extension_of(self.app, outer)
+        extension = extension_of(self.app, outer)
+        if (commands := self.commands) is not None:
+            extension.is_locked_for = lambda read: commands.is_locked()  # type: ignore[method-assign]
+        return extension
 
     def begin_chunks(self) -> Callable[[], Iterable[bytes]]:
         """Copy the app's state, and return a function that makes the chunks of its snapshot."""
+        if self.commands is not None:
+            self.commands.check()
         make = _begin_snapshot(self.app)
         return lambda: _chunks_of(make())
 
@@ -268,15 +288,15 @@ class SimpleAdapter(RaftApp, OffersExtras):
         return lambda: self.save_in_repository(snapshot_index, make())
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
-        self._check_place(takes=True)
-        if snapshot_index is not None:
-            self.app.restore(b"".join(self.open_snapshot(snapshot_index)))
-            return
+        self._check_not_shared(takes=True)
         try:
-            self.app.restore(None)
+            self.app.restore(None if snapshot_index is None else b"".join(self.open_snapshot(snapshot_index)))
         except Exception as error:
-            error.add_note("There is no snapshot yet, so restore(None) was called, which must set the empty state.")
+            if snapshot_index is None:
+                error.add_note("There is no snapshot yet, so restore(None) was called, which must set the empty state.")
             raise
+        if self.commands is not None:
+            self.commands.is_torn = False
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
         if not overrides_fold(self.app):  # the default would replay the commands without their indexes
@@ -306,13 +326,19 @@ class TimedAppAdapter(SimpleAdapter):
     """
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
-        self.app.time_passed(time, entry_index)
+        self._time_passed(time, entry_index)
 
     def next_deadline(self) -> float | None:
         return self.app.next_deadline()
 
     def feature_level_raised(self, level: int) -> None:
-        self.app.feature_level_raised(level)
+        self._feature_level_raised(level)
+
+
+def adapters_in(app: object) -> list[SimpleAdapter]:
+    """Return the results of to_raft_app() that the app is, or visibly holds."""
+    held = apps_in(app, opens_containers=not is_included_app(app))
+    return [one for one in held if isinstance(one, SimpleAdapter)]
 
 
 def overrides_fold(app: SimpleRaftApp) -> bool:

@@ -158,7 +158,7 @@ def _entry(batch: EntryBatch, index: int, command: bytes) -> dict[str, Any]:
         entry["configuration"] = _configuration(batch.configuration)
         return entry
     if batch.check is not None:
-        entry["compares_states"] = "whole" if batch.check.full else "kept"
+        entry["compares_states"] = "replies" if batch.check.of_replies else "whole" if batch.check.full else "kept"
         if (agreed := batch.check.agreed) is not None:
             entry["agreed"] = {"index": agreed.index, "hash": agreed.hash.hex()}
     if batch.kind.name == "LEVEL":

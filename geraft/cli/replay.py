@@ -142,7 +142,8 @@ def replay(
             if snapshot is not None and not has_snapshot(app, start):
                 app.save_snapshot(open_snapshot_of_node(str(kept), snapshot, factory), start)
             app.install_snapshot(start or None)
-        judge = apply_log(app, storage, snapshot, to).hash_checker
+        applier = apply_log(app, storage, snapshot, to)
+        judge = applier.hash_checker
         origin = f" on the snapshot of entry {start}" if start else ""
         click.echo(f"applied {to - start} entries{origin}, up to {to}", err=True)
         if judge.differing:
@@ -154,6 +155,8 @@ def replay(
             )
         elif judge.sound_index:
             click.echo(f"the state is that of a majority of the cluster, up to entry {judge.sound_index}", err=True)
+        if applier.replies is not None and (index := applier.replies.differing_index):
+            click.echo(f"the replies up to entry {index} differ from those of their first run", err=True)
         if judge.uncompared_index:
             click.echo(
                 f"the state was not compared at entry {judge.uncompared_index}, because a registered type had other"

@@ -312,6 +312,8 @@ def _apply_later_entries(
     applier = apply_log(app, log, begin, last.index)
     sessions = applier.cluster_state.encode()
     checks.after_replay(applier.hash_checker.differing)
+    if applier.replies is not None and applier.replies.differing_index:
+        applier.replies.refuse_edit(applier.replies.differing_index)
     del applier  # The sessions that it holds may be large.
     with progress_bar("saving the state"):
         save_state(app, log, begin, last.index, "Only a full backup can be restored: name one")
@@ -351,6 +353,7 @@ def fill_directory(
     from geraft.replicated.encoding import time_in_session_table
     from geraft.runtime.extension import extension_of
     from geraft.runtime.startup.app_check import AppCheck
+    from geraft.storage.app_record import explain_other_app
     from geraft.storage.base import Identity, new_store_id
 
     kept = moment.begin
@@ -359,6 +362,9 @@ def fill_directory(
     app, store = make_app_and_storage(storage, directory, "full", factory)
     if not hasattr(app, "databases_directory") and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
         raise _missing_class(class_name_in(moment.chunks()))
+    app_check = AppCheck(app, extension_of(app), store, node_id)
+    if (saved_name := pb.SessionTable.FromString(kept.sessions).app_name) not in ("", app_check.name):
+        raise StorageForeign(explain_other_app("the backup", saved_name, app_check.name))
     place_snapshots(app, store)
     with contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))
@@ -386,7 +392,7 @@ def fill_directory(
                 sessions=restored_cluster_state(time, kept.sessions),  # keeps the time, and drops all sessions
             )
         )
-        AppCheck(app, extension_of(app), store, node_id).record()
+        app_check.record()
     finally:
         store.close()
     if not (directory / log_name(storage)).exists():

@@ -13,6 +13,7 @@ no_ops.py             the defaults of optional callbacks
 phases.py             the phases in the life of a node
 platform.py           differences between Linux and macOS
 private_names.py      one warning for each missing private name of gevent, gunicorn or uvicorn
+accepted_edits.py     the variable GERAFT_ACCEPT_EDITS
 read_deadline.py      the time by which the query of another process must start
 scratch_directory.py  a temporary directory that a forked child does not delete
 signatures.py         signatures of functions whose annotations contain undefined names

@@ -7,10 +7,12 @@ from typing import Any, ClassVar
 from geraft.errors import ConfigError
 
 NAME_CHARACTERS_MAX = 255
+OBJECT_NAME = "ReplicatedObject"
+"""The name of the app of all replicated objects."""
 
 
 class AppBase:
-    """Takes the class keyword `name`, by which an app declares the name that its data directories record."""
+    """Takes the class keyword `name`, by which an app declares the name that its cluster records."""
 
     _geraft_declared_name: ClassVar[str] = ""
 

@@ -72,6 +72,10 @@ class Rules:
 
         self.outcomes = level >= OUTCOMES_LEVEL
         """The log has the outcomes of a user's commands in place of their calls, and no node runs them to apply it."""
+        self.named_app = level >= 8
+        """The state has the name of the cluster's app."""
+        self.summed_replies = level >= 8
+        """The state has a checksum of the replies of a user's state machine."""
 
 
 RULES = tuple(Rules(level) for level in range(FEATURE_LEVEL + 1))

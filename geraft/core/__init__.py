@@ -32,6 +32,7 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     election            votes and pre-votes
     state_checks        comparing the servers' states
     leaving             a stopping server applies the commands in its log
+    reply_checks        comparing the replies of a user's app
     advisory_checks     state checks without quarantine, for apps that define no state hash
     time_entries        no-ops that advance log time while nobody writes
     reads               ReadIndex, lease reads, and a follower that confirms its leader

@@ -141,10 +141,13 @@ class StateCheck(NamedTuple):
 
     full: whether the hash must be computed from the whole state.
     agreed: the hash that a majority reported at an earlier check; None if unknown.
+    of_replies: whether the hashes are checksums of the app's replies. `full` then restarts the checksum, and a node
+    that differs enters quarantine if `agreed.full` is true.
     """
 
     full: bool = False
     agreed: StateHash | None = None
+    of_replies: bool = False
 
 
 class EntryKind(IntEnum):

@@ -144,6 +144,18 @@ class AppCodeEdited:
 
 
 @frozen_dataclass
+class RepliesGiven:
+    """A user's app has given replies since the last check of replies."""
+
+
+@frozen_dataclass
+class RepliesChecked:
+    """The app has applied a check of replies. made: the checksum of its replies up to that entry."""
+
+    made: StateHash
+
+
+@frozen_dataclass
 class StateHashed:
     """The app has computed a hash of its state after an entry with a state check.
 
@@ -393,6 +405,8 @@ Event = (
     | DeadlineUpdated
     | AppCodeEdited
     | StateHashed
+    | RepliesGiven
+    | RepliesChecked
     | AppStateDiverged
     | ProbationPassed
     | ReplaceDivergedState

@@ -182,6 +182,22 @@ PREFERENCE_PAUSE_TIMEOUTS = 10
 """The shortest time between two transfers to a preferred voter, in election timeouts."""
 
 
+class ReplyTally(StateHashTally):
+    """The tally for checks of replies (reply_checks.py).
+
+    is_due: whether there are new replies, a new result or a new member to check.
+    must_restart: whether the next check restarts the checksums. full_check_index is the last check that did.
+    alarmed_index: the index of the newest check at which replies have differed.
+    """
+
+    __slots__ = ("is_due", "must_restart")
+
+    def __init__(self, now_seconds: float) -> None:
+        super().__init__(now_seconds)
+        self.is_due = True
+        self.must_restart = False
+
+
 class TransferPauses:
     """The earliest times of the next transfers that a leader starts by itself.
 
@@ -244,6 +260,7 @@ class Leadership:
         "rounds_sent",
         "next_snapshot_at_seconds",
         "exclusive_until_seconds",
+        "reply_tally",
         "tally",
         "term",
         "next_time_entry_at_seconds",
@@ -290,6 +307,7 @@ class Leadership:
         self.is_leaving = False  # the next configuration does not contain us, so the exclusive lease is not extended
         self.next_time_entry_at_seconds = now_seconds  # earliest time of the next entry that only advances log time
         self.tally = StateHashTally(now_seconds)
+        self.reply_tally = ReplyTally(now_seconds)
         # earliest time at which the app is asked for another snapshot for followers
         self.next_snapshot_at_seconds = now_seconds
         self.birth: Birth | None = None  # to be added to the configuration, once birth_index is committed

@@ -170,6 +170,7 @@ class HeartbeatReply(RaftMessage):
     calls.
     disk_space: as in ProcessHealth.
     state_hashes: the sender's hashes at the last state checks.
+    replies: the checksum of the sender's replies at the last check of replies; None if it has none.
     state_wanted_from: 0, unless the sender's state is wrong. Then the sender needs a snapshot at this index or a later
     one.
     lease_asked_us: a request for a read lease, as the time of the sender's monotonic clock from which the lease counts.
@@ -193,6 +194,7 @@ class HeartbeatReply(RaftMessage):
     lease_asked_us: int = 0
     wants_state_check: bool = False
     on_probation: bool = False
+    replies: StateHash | None = None
 
 
 @frozen_dataclass

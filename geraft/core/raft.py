@@ -26,6 +26,7 @@ from geraft.core import (
     read_leases,
     reads,
     replication,
+    reply_checks,
     roles,
     snapshot_fetching,
     state_checks,
@@ -68,6 +69,8 @@ from geraft.core.events import (
     ReadRequested,
     RecordBirth,
     ReplaceDivergedState,
+    RepliesChecked,
+    RepliesGiven,
     RivalLeaderSeen,
     SettingsChanged,
     SnapshotCreated,
@@ -271,7 +274,17 @@ class Raft(RaftState):
 
 Handler = Callable[[Raft, Any], None]
 
-LEADER_TOPICS = (read_leases, replication, commit, reads, transfer, membership_changes, time_entries, state_checks)
+LEADER_TOPICS = (
+    read_leases,
+    replication,
+    commit,
+    reads,
+    transfer,
+    membership_changes,
+    time_entries,
+    state_checks,
+    reply_checks,
+)
 """The modules whose function `tick` a leader calls, in this order."""
 
 REQUESTS = (RequestVote, AppendEntries, Heartbeat, OfferSnapshot)
@@ -315,6 +328,8 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         (EVERY_ROLE, DeadlineUpdated, time_entries.update_deadline),
         (EVERY_ROLE, AppCodeEdited, Raft.app_code_edited),
         (EVERY_ROLE, StateHashed, state_checks.record_own_hash),
+        (EVERY_ROLE, RepliesGiven, reply_checks.note_replies),
+        (EVERY_ROLE, RepliesChecked, reply_checks.record_own),
         (EVERY_ROLE, AppStateDiverged, quarantine.begin),
         (EVERY_ROLE, ProbationPassed, quarantine.end_probation),
         (EVERY_ROLE, ReplaceDivergedState, quarantine.renew),

@@ -11,7 +11,7 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING
 
-from geraft.core import read_leases, replication, state_checks
+from geraft.core import read_leases, replication, reply_checks, state_checks
 from geraft.core.effects import ReadConfirmed, ReadRefused, RefusalReason
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.quorum import agreed_value, is_quorum
@@ -96,6 +96,7 @@ def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: Heartbeat
         confirm_reads(raft, leader)
     replication.record_store_ids(raft, leader)
     state_checks.handle_reply(raft, leader, reply)
+    reply_checks.handle_reply(raft, leader, reply)
 
 
 def _update_fastest_quorum(raft: RaftState, leader: Leadership) -> None:

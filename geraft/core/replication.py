@@ -563,6 +563,7 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         cannot_call=raft.process.unreachable_leader == request.sender,
         disk_space=raft.process.disk_space,
         state_hashes=raft.checks.hashes,
+        replies=raft.checks.replies,
         wants_state_check=raft.checks.is_wanted,
         on_probation=raft.app.on_probation,
         state_wanted_from=raft.app.last_wrong_index + 1 if raft.app.wants_replacement else 0,

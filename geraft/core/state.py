@@ -473,7 +473,7 @@ class RaftState:
         self.writes.save_batch(batch)
         if batch.configuration is not None:
             self.configuration_changed()
-        if batch.check is not None:
+        if batch.check is not None and not batch.check.of_replies:
             self.checks.last_index = batch.first_index
 
     def append_own(

@@ -85,6 +85,7 @@ def peer_connected(leader: Leadership, id: str) -> None:
     """Allow further early checks for a peer, which may have restarted."""
     leader.tally.start_checks.pop(id, None)
     leader.tally.has_checked_whole = False
+    leader.reply_tally.is_due = True
 
 
 def _record(raft: RaftState, leader: Leadership, id: str, hashes: tuple[StateHash, ...]) -> None:

@@ -66,8 +66,12 @@ def _new_lock() -> Any:
 
 
 class _KeyValueExtension(NodeExtension):
-    def __init__(self, is_locked: Callable[[], bool]) -> None:
+    def __init__(self, is_locked: Callable[[], bool], left_out: UnknownCommandGuard) -> None:
         self._is_locked = is_locked
+        self._left_out = left_out
+
+    def has_skipped_commands(self) -> bool:
+        return bool(self._left_out.reason)
 
     def is_locked_for(self, read: bytes | None) -> bool:
         return read is None and self._is_locked()  # most reads need no lock
@@ -128,7 +132,7 @@ class KeyValueApp(SimpleRaftApp, OffersExtras):
         return reply, MakeSnapshot.COPY
 
     def _geraft_extension(self, outer: object) -> NodeExtension:
-        return _KeyValueExtension(self._lock.locked)
+        return _KeyValueExtension(self._lock.locked, self._left_out)
 
     def _write(self, request: bytes) -> bytes:
         try:

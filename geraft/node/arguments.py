@@ -22,7 +22,7 @@ from geraft.names import (
 )
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
-from geraft.simple import SimpleAdapter
+from geraft.simple import adapters_in
 
 if TYPE_CHECKING:
     from geraft.storage.base import RaftStorage
@@ -82,9 +82,8 @@ def checked_arguments(
 def place_snapshots(app: RaftApp, storage: RaftStorage) -> None:
     """Let the app keep its snapshots beside the log. Raises ConfigError if they would be less durable than the log."""
     for wrapper in filter(_declares_durable_snapshots, apps_in(app)):
-        for held in apps_in(wrapper, opens_containers=True):
-            if isinstance(held, SimpleAdapter):
-                held.leave_snapshots_to_wrapper()
+        for adapter in adapters_in(wrapper):
+            adapter.leave_snapshots_to_wrapper()
     if storage.snapshots_path or not storage.durable:  # "" would allow snapshots in memory
         app.keep_beside(storage.snapshots_path)
     storage.keep_for_itself(app.snapshots_directory)
@@ -93,6 +92,9 @@ def place_snapshots(app: RaftApp, storage: RaftStorage) -> None:
             "the log is on disk but the snapshots are in memory, so a restart would lose the state: use"
             " to_raft_app(app), which stores snapshots beside the log, or pass it a FileRepository(directory)"
         )
+    if storage.durable and type(app).copy_snapshot is not RaftApp.copy_snapshot:  # else it may make no snapshots
+        for adapter in adapters_in(app):
+            adapter.check_is_placed()
 
 
 def _declares_durable_snapshots(app: object) -> bool:

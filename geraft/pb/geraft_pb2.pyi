@@ -413,19 +413,23 @@ class LevelCommand(_message.Message):
 
     LEVEL_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
+    APP_NAME_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     """At least 1. A level that is not above the cluster's has no effect."""
     identity: _builtins.str
     """A random name that the leader draws; empty at level 2. The first one in the log becomes the cluster's identity."""
+    app_name: _builtins.str
+    """From level 8 on, the name of the leader's app. The first one in the log binds all members."""
     def __init__(
         self,
         *,
         level: _builtins.int = ...,
         identity: _builtins.str = ...,
+        app_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["identity", b"identity", "level", b"level"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_name", b"app_name", "identity", b"identity", "level", b"level"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -527,8 +531,13 @@ class StateCheck(_message.Message):
 
     ANEW_FIELD_NUMBER: _builtins.int
     AGREED_FIELD_NUMBER: _builtins.int
+    OF_REPLIES_FIELD_NUMBER: _builtins.int
     anew: _builtins.bool
     """Compute the hash from the whole state, because incrementally updated hashes have differed."""
+    of_replies: _builtins.bool
+    """From feature level 8 on: the check is about the checksum of the app's replies. `anew` then restarts that checksum,
+    and a server that differs enters quarantine if `agreed.anew` is set.
+    """
     @_builtins.property
     def agreed(self) -> Global___StateHash:
         """The hash that a majority had at an earlier check; absent if unknown."""
@@ -538,14 +547,50 @@ class StateCheck(_message.Message):
         *,
         anew: _builtins.bool = ...,
         agreed: Global___StateHash | None = ...,
+        of_replies: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agreed", b"agreed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed", b"agreed", "anew", b"anew"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed", b"agreed", "anew", b"anew", "of_replies", b"of_replies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StateCheck: _TypeAlias = StateCheck  # noqa: Y015
+
+@_typing.final
+class ReplyChecksum(_message.Message):
+    """A CRC-32 of the replies of a user's app to all commands after an entry (geraft/replicated/reply_checksum.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    SINCE_INDEX_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The app's state_hash_version."""
+    since_index: _builtins.int
+    """Index of that entry."""
+    value: _builtins.int
+    @_builtins.property
+    def checked(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateHash]:
+        """The checksum at the last checks of replies."""
+
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        since_index: _builtins.int = ...,
+        value: _builtins.int = ...,
+        checked: _abc.Iterable[Global___StateHash] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "since_index", b"since_index", "value", b"value", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplyChecksum: _TypeAlias = ReplyChecksum  # noqa: Y015
 
 @_typing.final
 class StateHash(_message.Message):
@@ -817,12 +862,16 @@ class SessionTable(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
+    APP_NAME_FIELD_NUMBER: _builtins.int
+    REPLIES_FIELD_NUMBER: _builtins.int
     bytes_max: _builtins.int
     """Size limit, from the entry that opened the newest session."""
     feature_level: _builtins.int
     """The cluster's feature level; 0 in snapshots from before release 0.2.0."""
     identity: _builtins.str
     """The cluster's identity, from a LevelCommand; empty in snapshots below feature level 3."""
+    app_name: _builtins.str
+    """The name of the cluster's app, from a LevelCommand; empty below feature level 8."""
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Session]: ...
     @_builtins.property
@@ -849,6 +898,10 @@ class SessionTable(_message.Message):
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Indexes of the latest costly entries that were refused. Ascending."""
 
+    @_builtins.property
+    def replies(self) -> Global___ReplyChecksum:
+        """Absent below feature level 8, and for geraft's own apps."""
+
     def __init__(
         self,
         *,
@@ -862,10 +915,12 @@ class SessionTable(_message.Message):
         feature_level: _builtins.int = ...,
         refused: _abc.Iterable[_builtins.int] | None = ...,
         identity: _builtins.str = ...,
+        app_name: _builtins.str = ...,
+        replies: Global___ReplyChecksum | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["replies", b"replies", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "bytes_max", b"bytes_max", "feature_level", b"feature_level", "feeds", b"feeds", "identity", b"identity", "not_applied", b"not_applied", "refused", b"refused", "sessions", b"sessions", "state_hashes", b"state_hashes", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "app_name", b"app_name", "bytes_max", b"bytes_max", "feature_level", b"feature_level", "feeds", b"feeds", "identity", b"identity", "not_applied", b"not_applied", "refused", b"refused", "replies", b"replies", "sessions", b"sessions", "state_hashes", b"state_hashes", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1465,6 +1520,7 @@ class HeartbeatRep(_message.Message):
     DISK_SNAPSHOT_BYTES_FIELD_NUMBER: _builtins.int
     WANTS_STATE_CHECK_FIELD_NUMBER: _builtins.int
     ON_PROBATION_FIELD_NUMBER: _builtins.int
+    REPLIES_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Copied from the request."""
     last_applied: _builtins.int
@@ -1510,6 +1566,10 @@ class HeartbeatRep(_message.Message):
     def state_hashes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateHash]:
         """Hashes of the sender's state at the last checks."""
 
+    @_builtins.property
+    def replies(self) -> Global___StateHash:
+        """The checksum of the sender's replies at the last check of replies."""
+
     def __init__(
         self,
         *,
@@ -1533,10 +1593,11 @@ class HeartbeatRep(_message.Message):
         disk_snapshot_bytes: _builtins.int = ...,
         wants_state_check: _builtins.bool = ...,
         on_probation: _builtins.bool = ...,
+        replies: Global___StateHash | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "replies", b"replies"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_snapshot_bytes", b"disk_snapshot_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "on_probation", b"on_probation", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us", "wants_state_check", b"wants_state_check"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_snapshot_bytes", b"disk_snapshot_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "on_probation", b"on_probation", "priority", b"priority", "replies", b"replies", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us", "wants_state_check", b"wants_state_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,8 +1,9 @@
 """ClusterState: the state that geraft itself replicates, beside the state of the app.
 
-It consists of client sessions, log time, the positions of feeds, access rules, state hashes, the feature level and the
-cluster's identity. Entries of the kind SESSION carry the commands for sessions, feeds and access rules. Snapshots store
-the whole state in their field `sessions`, as the protobuf message SessionTable.
+It consists of client sessions, log time, the positions of feeds, access rules, state hashes, the checksum of replies,
+the feature level, and the identity and the app's name of the cluster. Entries of the kind SESSION carry the commands
+for sessions, feeds and access rules. Snapshots store the whole state in their field `sessions`, as the protobuf message
+SessionTable.
 
 Every node computes the same state from the same log. Nothing here may depend on a clock, on chance, or on a node's own
 settings.
@@ -29,8 +30,8 @@ from geraft.replicated.encoding import (
     decode_session_write,
     decode_state_hash,
     encode_state_hash,
-    identity_in_level,
 )
+from geraft.replicated.reply_checksum import ReplyChecksum
 from geraft.replicated.sessions import SessionAnswer, SessionTable
 from geraft.rights import AccessRules, changed, decode_rules, encode_rules
 
@@ -42,9 +43,9 @@ takes about a minute to refuse one entry."""
 def restored_cluster_state(time: pb.AppliedTime, before: bytes = b"") -> bytes:
     """Return the encoded ClusterState for a cluster that is restored from a backup.
 
-    Three parts of the backup's state are kept. The access rules stay, so that no client gains rights by a restore. The
+    These parts of the backup's state are kept. The access rules stay, so that no client gains rights by a restore. The
     feature level stays, because the state was made by the rules of that level. The cluster identity stays, so that
-    clients accept the restored cluster.
+    clients accept the restored cluster. The name of the app stays, and the checksum of its replies goes on.
 
     time: the log time of the backup.
     before: the encoded ClusterState of the backup.
@@ -54,7 +55,12 @@ def restored_cluster_state(time: pb.AppliedTime, before: bytes = b"") -> bytes:
     )
     kept = pb.SessionTable.FromString(before)
     table = pb.SessionTable(
-        time=beginning, access=kept.access, feature_level=kept.feature_level, identity=kept.identity
+        time=beginning,
+        access=kept.access,
+        feature_level=kept.feature_level,
+        identity=kept.identity,
+        app_name=kept.app_name,
+        replies=kept.replies if kept.HasField("replies") else None,
     )
     return table.SerializeToString()
 
@@ -99,6 +105,10 @@ class ClusterState:
 
         It never changes afterwards, and survives a restore. Entries of feature level 2 have no identity.
         """
+        self.app_name = ""
+        """The name of the cluster's app; "" below feature level 8. It never changes, and survives a restore."""
+        self.replies: ReplyChecksum | None = None
+        """The checksum of the replies of a user's app; None for other apps, and below feature level 8."""
         self.refused: tuple[int, ...] = ()
         """Indexes of the latest costly entries that were refused, ascending, at most REFUSED_MAX."""
         # Feeds, skipped and refused writes and access rules as the last call of changes() returned them.
@@ -153,7 +163,10 @@ class ClusterState:
     def raise_level(self, command: bytes) -> bool:
         """Apply the command of a LEVEL entry; return whether the feature level has risen."""
         level = decode_level(command)
-        self.identity = self.identity or identity_in_level(command)
+        record = pb.LevelCommand.FromString(command)
+        self.identity = self.identity or record.identity
+        if RULES[level].named_app:
+            self.app_name = self.app_name or record.app_name
         if level <= self.feature_level:
             return False
         self.feature_level = level
@@ -214,6 +227,8 @@ class ClusterState:
             state_hashes=hashes,
             feature_level=self.feature_level,
             identity=self.identity,
+            app_name=self.app_name,
+            replies=None if self.replies is None else self.replies.encode(),
         ).SerializeToString()
 
     def _encoded_feeds(self) -> bytes:
@@ -236,6 +251,8 @@ class ClusterState:
         check_level(record.feature_level)
         state.feature_level = record.feature_level or _level_shown_by(record)
         state.identity = record.identity
+        state.app_name = record.app_name
+        state.replies = ReplyChecksum.decode(record.replies) if record.HasField("replies") else None
         state.time = AppliedTime.decode(record.time)
         state.feeds = FeedMarks(record.feeds)
         state.access = decode_rules(record.access)

@@ -164,10 +164,9 @@ def encode_in_pieces(batch: EntryBatch) -> bytes | Pieces:
         if batch.configuration is not None:
             record.configuration.CopyFrom(encode_configuration(batch.configuration))
         if batch.check is not None:
-            agreed = batch.check.agreed
-            record.check.CopyFrom(
-                pb.StateCheck(anew=batch.check.full, agreed=None if agreed is None else encode_state_hash(agreed))
-            )
+            full, agreed, of_replies = batch.check
+            encoded_hash = None if agreed is None else encode_state_hash(agreed)
+            record.check.CopyFrom(pb.StateCheck(anew=full, agreed=encoded_hash, of_replies=of_replies))
         encoded = record.SerializeToString()
         if large:  # protobuf accepts fields in any order
             encoded = join_small([encoded, *encode_bytes_field(pb.EntryBatch.COMMANDS_FIELD_NUMBER, batch.commands)])
@@ -219,7 +218,7 @@ def decode_batch(received: bytes | memoryview) -> EntryBatch:
     check = None
     if kind is EntryKind.NOOP and record.HasField("check"):
         agreed = decode_state_hash(record.check.agreed) if record.check.HasField("agreed") else None
-        check = StateCheck(record.check.anew, agreed)
+        check = StateCheck(record.check.anew, agreed, record.check.of_replies)
     return EntryBatch(
         term=record.term,
         first_index=record.first_index,
@@ -233,12 +232,12 @@ def decode_batch(received: bytes | memoryview) -> EntryBatch:
     )
 
 
-def encode_level(level: int, identity: str = "") -> bytes:
+def encode_level(level: int, identity: str = "", app_name: str = "") -> bytes:
     """Encode the command of a LEVEL entry, which raises the cluster's feature level.
 
-    identity: becomes the cluster's identity, if the cluster has none yet.
+    identity, app_name: become those of the cluster, if it has none yet.
     """
-    return pb.LevelCommand(level=level, identity=identity).SerializeToString()
+    return pb.LevelCommand(level=level, identity=identity, app_name=app_name).SerializeToString()
 
 
 def decode_level(command: bytes) -> int:
@@ -251,11 +250,6 @@ def decode_level(command: bytes) -> int:
         raise BadRecord("an entry that raises the feature level to 0")
     check_level(level)
     return level
-
-
-def identity_in_level(command: bytes) -> str:
-    """Return the identity in a command that decode_level accepts; "" in entries of feature level 2."""
-    return pb.LevelCommand.FromString(command).identity
 
 
 def check_level(level: int) -> None:

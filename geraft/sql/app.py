@@ -91,6 +91,9 @@ class _SqlExtension(NodeExtension):
     def __init__(self, app: DatabaseApp) -> None:
         self._app = app
 
+    def has_skipped_commands(self) -> bool:
+        return bool(self._app._writer.unknown_commands.reason)
+
     def on_stuck(self, index: int) -> str:
         return self._app._omit_instructions_for(index)
 

@@ -32,6 +32,7 @@ set_aside.py       keeps an outdated store, or the files of another log, in a su
 transitions.py     the effect of each operation on the state of a store
 state_encoding.py  that state as protobuf
 write_numbers.py   numbers in a write-ahead log, which reveal lost writes
+reply_record.py       the file with the checksums of the last replies
 quarantine_record.py  the file that keeps a quarantine through a restart
 formats.py         format versions: which ones this release opens
 """

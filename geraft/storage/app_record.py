@@ -10,6 +10,7 @@ import json
 import os
 from typing import NamedTuple
 
+from geraft.common.app_base import OBJECT_NAME
 from geraft.errors import StorageFailed, StorageForeign
 from geraft.files import close_now, new_file, write_all
 
@@ -46,16 +47,21 @@ def read_app_record(store_path: str) -> AppRecord | None:
     return None
 
 
-def check_declared_name(store_path: str, name: str) -> None:
-    """Raise StorageForeign if the record has a declared name other than this one. Raises StorageFailed."""
+def explain_other_app(owner: str, stored_name: str, name: str) -> str:
+    """Return the message for an app that does not have the stored name. owner: what has stored that name."""
+    advice = f"If you have renamed or wrapped its class, declare the old name: class NAME(..., name={stored_name!r})"
+    return f"{owner} belongs to the app {stored_name!r}, not to {name!r}. Nothing was changed: run that app. {advice}"
+
+
+def check_app_record(store_path: str, name: str) -> None:
+    """Raise StorageForeign if the record has another name. Raises StorageFailed."""
     found = read_app_record(store_path)
-    if found is not None and found.is_declared and found.name != name:
-        raise StorageForeign(
-            f"{store_path} belongs to the app {found.name!r}, not to {name!r}. Nothing was changed: start the node with"
-            f" the app whose class declares name={found.name!r}. If this record is wrong, delete"
-            f" {app_record_path(store_path)}, which holds no data",
-            path=store_path,
-        )
+    if found is None:
+        return
+    stored_name = OBJECT_NAME if found.name.startswith("object ") and not found.is_declared else found.name
+    if stored_name != name:
+        advice = f"If this record is wrong, delete {app_record_path(store_path)}, which holds no data"
+        raise StorageForeign(f"{explain_other_app(store_path, stored_name, name)}. {advice}", path=store_path)
 
 
 def write_app_record(store_path: str, record: AppRecord) -> None:

@@ -33,6 +33,7 @@ TRANSIENT_SUFFIXES = (
     ".lease.sock",
     ".clock",
     ".commit",
+    ".replies",
     ".processes",
     ".addresses",
     ".origin",

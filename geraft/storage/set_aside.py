@@ -40,6 +40,7 @@ LOG_SUFFIXES = (
     ".superseded",
     ".diverged",
     ".commit",
+    ".replies",
     ".spared",
 )
 STATE_NAMES = ("snapshots", "databases", "data.db", "data.db-wal", "data.db-shm", "data.db-journal")

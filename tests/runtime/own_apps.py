@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from runtime_parts import QUICK
 
-from geraft import MakeSnapshot, RaftApp, RaftNode, SimpleRaftApp, SqliteStorage
+from geraft import FileRepository, MakeSnapshot, RaftApp, RaftNode, Refused, SimpleRaftApp, SqliteStorage
 from geraft.testing.cluster import free_addresses
 
 
@@ -107,3 +108,73 @@ class Directory:
         """Return a node that is not started."""
         options = {"config": QUICK, **options}
         return RaftNode(app, SqliteStorage(self.path / "log.db"), id="n1", bootstrap=self.members, **options)
+
+
+class Account(SimpleRaftApp, name="account"):
+    """A balance that may not fall below a limit. An instance with another limit stands for edited code."""
+
+    def __init__(self, limit: int = 0, refusal: str = "not enough money") -> None:
+        self.limit, self.refusal = limit, refusal
+
+    def changed(self, cents: int, request: bytes) -> int:
+        if cents + int(request) < self.limit:
+            raise Refused(self.refusal)
+        return cents + int(request)
+
+    def process_write(self, request: bytes, entry_index: int) -> Any:
+        self.cents: int = self.changed(self.cents, request)
+        return b"%d" % self.cents
+
+    def process_read(self, request: bytes) -> bytes:
+        return b"%d" % self.cents
+
+    def snapshot(self) -> bytes:
+        return b"%d" % self.cents
+
+    def restore(self, snapshot: bytes | None) -> None:
+        self.cents = int(snapshot or 0)
+
+
+class FoldedAccount(RaftApp, name="account"):
+    """The same as a RaftApp that only folds."""
+
+    def __init__(self, limit: int = 0) -> None:
+        self.changed = Account(limit).changed
+
+    def keep_beside(self, path: str) -> None:
+        self.snapshots_directory, self.files = path, FileRepository(path)
+
+    def load(self, index: int | None) -> int:
+        return 0 if index is None else int(b"".join(self.files.open(index)))
+
+    def process_write(self, request: bytes, entry_index: int) -> bytes:
+        self.cents: int = self.changed(self.cents, request)
+        return b"%d" % self.cents
+
+    def process_read(self, request: bytes) -> bytes:
+        return b"%d" % self.cents
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        self.cents = self.load(snapshot_index)
+
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        cents = self.load(old_snapshot_index)
+        for request in requests:
+            with suppress(Refused):
+                cents = self.changed(cents, request)
+        self.files.save(snapshot_index, [b"%d" % cents])
+
+    def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+        self.files.save(snapshot_index, chunks)
+
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        return self.files.open(snapshot_index)
+
+    def delete_snapshot(self, snapshot_index: int) -> None:
+        self.files.delete(snapshot_index)
+
+
+def crash(node: RaftNode) -> None:
+    """End the node without the work of a clean stop."""
+    node._runtime.parts.extension.is_editable = False
+    node.stop()

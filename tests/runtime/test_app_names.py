@@ -1,21 +1,25 @@
-"""A directory records the name of its app."""
+"""A cluster and its directories record the name of their app."""
 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import pytest
+from click.testing import CliRunner
 from own_apps import Directory, Orders, Unfinished, Wrapper
-from runtime_parts import QUICK
+from runtime_parts import QUICK, wait_until
 
 import geraft
-from geraft import MemoryStorage, RaftHost, to_raft_app
+from geraft import MemoryStorage, RaftHost, RaftNode, SqliteStorage, to_raft_app
+from geraft.cli import main
 from geraft.common.app_base import declared_name_of
-from geraft.errors import ConfigError, StorageForeign
-from geraft.kv import KeyValueApp, put
+from geraft.errors import ConfigError, GeraftError, StorageForeign
+from geraft.kv import KeyValueApp
 from geraft.rights import keys_reader
+from geraft.testing.cluster import free_addresses
 
 
 class Shop(Orders, name="shop"):
@@ -32,10 +36,6 @@ class Depot(Unfinished, name="depot"):
 
 def record_in(directory: Path) -> Any:
     return json.loads((directory / "log.db.app").read_text())
-
-
-def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [message for message in caplog.messages if "was last used by" in message]
 
 
 @pytest.mark.parametrize("other", [Depot, Unfinished])
@@ -66,7 +66,7 @@ def test_rule_46_process_with_another_app_does_not_attach(tmp_path: Path) -> Non
             assert attached.status().declared_name == "shop"
 
 
-def test_subclasses_and_wrappers_keep_a_declared_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_subclasses_and_wrappers_keep_a_declared_name(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     for app, class_name in (
         (Shop(), "Shop"),
@@ -75,20 +75,28 @@ def test_subclasses_and_wrappers_keep_a_declared_name(tmp_path: Path, caplog: py
     ):
         with directory.node(app) as node:
             assert (node.status().app, node.status().declared_name) == (class_name, "shop")
-    assert warnings_in(caplog) == []
 
 
-def test_other_change_of_the_name_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_rule_46_undeclared_name_binds_and_a_renamed_class_declares_it(tmp_path: Path) -> None:
+    class Sales(Orders):
+        pass
+
+    class Renamed(Orders, name="Orders"):
+        pass
+
     directory = Directory(tmp_path)
-    for app in (Orders(), Orders(), Wrapper(to_raft_app(Orders())), Shop(), Shop()):
-        directory.node(app).start().stop()
-    first, second = warnings_in(caplog)
-    assert "by the app 'Orders', and is now used by 'Wrapper'" in first
-    assert "by the app 'Wrapper', and is now used by 'shop'" in second
+    with directory.node(Orders()) as node:
+        node.apply(b"")
+        before = node.read(b"")
+    for app in Sales(), Wrapper(to_raft_app(Orders())), Shop():
+        with pytest.raises(StorageForeign, match=r"declare the old name: .*name='Orders'"):
+            directory.node(app).start().stop()
+    with directory.node(Renamed()) as node:
+        assert node.read(b"") == before
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\xff\x00", b'{"name": 5}'])
-def test_directory_without_a_record_gets_one(tmp_path: Path, content: bytes | None) -> None:
+def test_rule_46_state_has_the_name_without_the_record(tmp_path: Path, content: bytes | None) -> None:
     directory = Directory(tmp_path)
     with directory.node(Shop()) as node:
         node.apply(b"")
@@ -96,19 +104,50 @@ def test_directory_without_a_record_gets_one(tmp_path: Path, content: bytes | No
     (tmp_path / "log.db.app").unlink()
     if content is not None:
         (tmp_path / "log.db.app").write_bytes(content)
-    with directory.node(Orders()) as node:
+    with pytest.raises(StorageForeign, match="the cluster belongs to the app 'shop', not to 'Orders'"):
+        directory.node(Orders()).start().stop()
+    with directory.node(Shop()) as node:
         assert node.read(b"") == before
-    assert record_in(tmp_path) == {"name": "Orders", "is_declared": False}
+    assert record_in(tmp_path) == {"name": "shop", "is_declared": True}
 
 
-def test_failed_start_of_a_wrong_app_keeps_the_record(tmp_path: Path) -> None:
-    directory = Directory(tmp_path)
-    with directory.node(KeyValueApp()) as node:
-        node.apply(put("color", b"green"))
-        node.take_snapshot()
-    with pytest.raises(ValueError, match="Expecting value"):
-        directory.node(Shop()).start()
-    assert record_in(tmp_path) == {"name": "KeyValueApp", "is_declared": False}
+@pytest.mark.slow
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_rule_46_new_member_with_another_app_stops(tmp_path: Path, has_snapshot: bool) -> None:
+    directory, (address,) = Directory(tmp_path / "n1"), free_addresses(1)
+
+    def member(app: Orders) -> RaftNode:
+        storage = SqliteStorage(tmp_path / "n2" / "log.db")
+        return RaftNode(
+            app, storage, id="n2", listen=address, join=[directory.members["n1"]], learner=True, config=QUICK
+        )
+
+    if has_snapshot:
+        with directory.node(Shop()) as node:
+            node.apply(b"")
+    with directory.node(Shop()) as node:
+        node.apply(b"")
+        wrong = member(Orders())
+        with suppress(GeraftError), wrong:
+            wait_until(lambda: wrong._runtime.life.cause)
+        assert "belongs to the app 'shop', not to 'Orders'" in str(wrong._runtime.life.cause)
+        with member(Shop()) as right:
+            wait_until(lambda: right.read(b"", "stale") == node.read(b""))
+
+
+@pytest.mark.slow
+def test_rule_46_backup_has_the_name(tmp_path: Path) -> None:
+    directory, backup = Directory(tmp_path / "old"), str(tmp_path / "monday.geraft")
+    with directory.node(Shop()) as node:
+        node.apply(b"")
+        assert CliRunner().invoke(main, ["backup", backup, "--seeds", node.address]).exit_code == 0
+    restore = ["restore", backup, "--id", "n1", "--data-dir", str(tmp_path / "new"), "--bootstrap", "n1=127.0.0.1:1"]
+    refused = CliRunner().invoke(main, [*restore, "--app", "own_apps:Orders"])
+    assert refused.exit_code and "the backup belongs to the app 'shop'" in refused.output
+    assert CliRunner().invoke(main, [*restore, "--app", f"{__name__}:RenamedShop"]).exit_code == 0
+    (tmp_path / "new" / "log.db.app").unlink()
+    with pytest.raises(StorageForeign, match="the cluster belongs to the app 'shop'"):
+        RaftNode(Orders(), SqliteStorage(tmp_path / "new" / "log.db"), id="n1").start().stop()
 
 
 def test_node_starts_although_the_record_cannot_be_written(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -124,13 +163,6 @@ def test_invalid_name_is_rejected(name: Any) -> None:
 
         class Wrong(Orders, name=name):
             pass
-
-
-def test_class_may_begin_to_declare_a_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    directory = Directory(tmp_path)
-    for app in (type("Shop", (Orders,), {})(), Shop()):
-        directory.node(app).start().stop()
-    assert warnings_in(caplog) == [] and record_in(tmp_path) == {"name": "shop", "is_declared": True}
 
 
 def test_name_is_declared_beside_a_generic_base() -> None:

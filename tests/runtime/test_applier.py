@@ -202,7 +202,7 @@ def test_applier_with_a_restored_session_table_returns_the_first_answers(bench: 
     bench.applier.queue.put(session_work(5, calls, sessions.open_session_command(sessions.SessionLimits()), write))
     assert [answer(one) for one in calls] == [OPENED_AT_5, b"6"]
     other = Bench()
-    other.applier.batches.restore(bench.applier.cluster_state.encode())
+    other.applier.batches.restore(bench.applier.cluster_state.encode(), 0)
     other.applier.queue.put(session_work(7, [repeated := in_session()], write))
     assert answer(repeated) == b"6"
     assert other.app.applied == []

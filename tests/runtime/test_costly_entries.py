@@ -27,7 +27,7 @@ from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.testing.cluster import free_addresses
 
 
-class App(Journal):
+class App(Journal, name="app"):
     """Finds the command b"costly" costly. exhausted: whether an attempt fails."""
 
     leader_first: LeaderFirst | None = None

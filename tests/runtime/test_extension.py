@@ -171,18 +171,14 @@ def test_raft_app_of_a_user_may_keep_a_namespace_in_its_attribute_app() -> None:
 
 # The order of the hooks, as geraft/runtime/startup/lifecycle.py describes it
 
-APPLIER_HOOKS = {"before_restore", "on_start", "after_batch", "after_replay", "before_stop", "on_stop"}
+APPLIER_HOOKS = {"before_restore", "on_start", "after_batch", "before_stop", "on_stop"}
 LOOP_HOOKS = {"on_writes", "before_append", "after_append", "after_turn", "on_tick", "on_leader_change"}
 
 
 class Recorded(Echo, OffersExtras):
-    """Records the calls of its own methods and of its extension's hooks, with their threads.
+    """Records the calls of its own methods and of its extension's hooks, with their threads."""
 
-    replay_index: the result of on_start.
-    """
-
-    def __init__(self, replay_index: int = 0) -> None:
-        self.replay_index = replay_index
+    def __init__(self) -> None:
         self.calls: list[str] = []
         self.threads: dict[str, set[int]] = {}
         self.before: dict[str, Any] = {}
@@ -216,9 +212,8 @@ class Recorded(Echo, OffersExtras):
             setattr(extension, name, partial(self._call, name, hook))
         return extension
 
-    def _start(self, node: NodeView) -> int:
+    def _start(self, node: NodeView) -> None:
         self.node = node
-        return self.replay_index
 
     def _call(self, name: str, hook: Any, *arguments: Any) -> Any:
         self.note(name)
@@ -235,24 +230,24 @@ def is_listening(address: str) -> bool:
         return probe.connect_ex(split_address(address)) == 0
 
 
-def write_without_last_snapshot(directory: Path, members: dict[str, str]) -> int:
-    """Run a node for one write, and return the index of that write."""
+def write_without_last_snapshot(directory: Path, members: dict[str, str]) -> None:
     app = Recorded()
     app.before["before_stop"] = lambda: 1 / 0
     with node_of(app, directory, members) as node:
-        return int(node.apply(b"first"))
+        node.apply(b"first")
 
 
 def test_node_calls_the_hooks_in_the_documented_order(tmp_path: Path) -> None:
     members = {"n1": free_addresses(1)[0]}
-    app = Recorded(write_without_last_snapshot(tmp_path, members))
+    write_without_last_snapshot(tmp_path, members)
+    app = Recorded()
     listening = []
-    for name in ("on_start", "after_replay", "on_writes", "before_stop"):
+    for name in ("on_start", "after_batch", "on_writes", "before_stop"):
         app.before[name] = lambda: listening.append(is_listening(members["n1"]))
     with node_of(app, tmp_path, members) as node:
         node.apply(b"second")
         wait_until(lambda: LOOP_HOOKS.issubset(app.threads))  # the first tick may come after the write
-    start = ["before_restore", "restore", "on_start", "process_write", "after_batch", "after_replay"]
+    start = ["before_restore", "restore", "on_start", "process_write", "after_batch"]
     assert app.calls[: len(start)] == start
     writing = ["on_writes", "before_append", "after_append"]
     assert app.first_calls(*writing) == writing
@@ -263,10 +258,11 @@ def test_node_calls_the_hooks_in_the_documented_order(tmp_path: Path) -> None:
     assert len({applier, hub, native_ident()}) == 3
 
 
-@pytest.mark.parametrize("hook", ["before_restore", "on_start", "after_replay"])
+@pytest.mark.parametrize("hook", ["before_restore", "on_start", "after_batch"])
 def test_failed_start_closes_the_extension_and_leaves_the_log_unchanged(hook: str, tmp_path: Path) -> None:
     members = {"n1": free_addresses(1)[0]}
-    app = Recorded(write_without_last_snapshot(tmp_path, members))
+    write_without_last_snapshot(tmp_path, members)
+    app = Recorded()
 
     def stored() -> object:
         with closing(SqliteStorage(tmp_path / "n1" / "log.db")) as storage:

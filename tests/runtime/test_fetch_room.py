@@ -161,7 +161,7 @@ def test_full_disk_at_the_start_is_not_reported_as_damage(writer: str) -> None:
     errors["geraft"].__cause__ = errors["app"]
     errors["sqlite"].sqlite_errorname = "SQLITE_FULL"
     app = Mock(open_snapshot=lambda _: iter(()), install_snapshot=Mock(side_effect=errors[writer]))
-    catalogue = SnapshotCatalogue(app, NodeExtension(), Mock(), forget=Mock(), found_damaged=Mock(), failed=Mock())
+    catalogue = SnapshotCatalogue(app, NodeExtension(), forget=Mock(), found_damaged=Mock(), failed=Mock())
     snapshot = Mock(index=9, size_bytes=0, checksum=0)
     with pytest.raises(StorageFailed, match="add disk space"):
         catalogue.recover(Mock(snapshots=[snapshot], base=snapshot, last_entry=snapshot), {})

@@ -343,7 +343,7 @@ def test_node_of_another_process_is_rejected(tmp_path: Path) -> None:
 import geraft
 from geraft.testing.idle import wait_until_idle
 from runtime_parts import Journal
-wait_until_idle(geraft.open({str(tmp_path)!r}, Journal(), id="n1", members={{"n1": {address!r}}}))
+wait_until_idle(geraft.open({str(tmp_path)!r}, Journal(), id="n1", members={{"n1": {address!r}}}, role="attach"))
 """)
     assert "does not run in this process" in done.stderr
 

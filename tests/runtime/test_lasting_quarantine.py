@@ -20,6 +20,7 @@ from geraft.feeds.items import FeedRequest
 from geraft.kv import KeyValueApp, get, put
 from geraft.runtime.extension import NodeExtension
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
+from geraft.runtime.startup import lifecycle
 from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses
@@ -256,15 +257,10 @@ def test_snapshot_waits_for_the_end_of_the_probation(cluster: Cluster) -> None:
     assert wait_until(lambda: manager.newest, 60).index >= asked_index
 
 
-def test_stop_on_probation_makes_the_snapshot_that_edited_code_needs(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stop_on_probation_makes_the_snapshot_that_edited_code_needs(cluster: Cluster) -> None:
     cluster.start("n3", changes_version=True)
     assert PROBATION in cluster.settle("n3")
     applied_index = cluster.nodes["n3"].status().last_applied
-    extension = cluster.nodes["n3"]._runtime.parts.extension
-    monkeypatch.setattr(extension, "is_editable", True)
-    monkeypatch.setattr(extension, "before_stop", lambda: True)
     cluster.start("n3", changes_version=True)
     assert cluster.nodes["n3"].status().snapshot_index >= applied_index
 
@@ -292,6 +288,7 @@ def test_new_version_frees_all_nodes_after_a_deploy_that_has_forgotten_it(
 ) -> None:
     """Requests for snapshots, as from a backup on each machine, must not prevent that."""
     monkeypatch.setattr(Lifecycle, "transfer_leadership", lambda self, seconds: None)  # no node would take over
+    monkeypatch.setattr(lifecycle, "do_last_work", lambda parts: None)  # as after a crash, so that they replay a check
     cluster.settle("n2")
     for id in ("n1", "n2"):
         cluster.start(id, error=b"wrong")

@@ -250,6 +250,7 @@ def test_node_ends_in_the_documented_order(ending: str, caplog: pytest.LogCaptur
     node = lone_node(storage=storage).start()
     node.apply(b"x", 30)
     life, parts = node._runtime.life, node._runtime.parts
+    parts.extension.is_editable = False  # the last snapshot would end two of the threads earlier
 
     def note(what: str, target: object, method: str) -> None:
         original = getattr(target, method)

@@ -101,7 +101,7 @@ def test_rule_39_running_node_records_its_commit_index(tmp_path: Path) -> None:
 
 
 def test_rule_17_wrong_state_is_found_after_a_start_without_further_writes(tmp_path: Path) -> None:
-    class Forgetful(KeyValueApp):
+    class Forgetful(KeyValueApp, name="KeyValueApp"):
         def process_write(self, request: bytes, entry_index: int) -> bytes:
             return super().process_write(put("key", b"another value"), entry_index)
 

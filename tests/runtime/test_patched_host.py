@@ -26,7 +26,7 @@ lock = threading.Lock()
 homes = set()
 VISITORS, VISITS = 20, 25
 
-class Counter(SimpleRaftApp):
+class Counter(SimpleRaftApp, name="counter"):
     value = 0
     def process_write(self, request, entry_index):
         homes.add(gevent.get_hub())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from unittest.mock import Mock
 
 from runtime_parts import Journal, wait_until
 
@@ -19,7 +18,7 @@ def test_dropped_reader_releases_its_snapshot_without_waiting_for_the_lock() -> 
     """A garbage collection may end the reader in a thread that holds the lock of the catalogue."""
     forgotten: list[int] = []
     catalogue = SnapshotCatalogue(
-        Journal(), NodeExtension(), Mock(keeps_log=False), forget=forgotten.append, found_damaged=print, failed=print
+        Journal(), NodeExtension(), forget=forgotten.append, found_damaged=print, failed=print
     )
     for index in (1, 2, 3):
         last = EntryId(term=1, index=index)

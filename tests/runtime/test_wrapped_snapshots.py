@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from own_apps import CopyingWrapper, Directory, Orders
+from own_apps import CopyingWrapper, Directory, Orders, Wrapper
 from runtime_parts import QUICK, wait_until
 
 from geraft import FileRepository, MemoryRepository, RaftApp, RaftNode, SqliteStorage, to_raft_app
@@ -143,6 +144,22 @@ class StoringList(Storing):
         return self.apps[0]
 
 
+class Hiding(CopyingWrapper):
+    """Holds its app where no node looks."""
+
+    def __init__(self, inner: RaftApp) -> None:
+        self.held = SimpleNamespace(inner=inner)
+
+    @property
+    def inner(self) -> RaftApp:  # type: ignore[override]
+        return self.held.inner  # type: ignore[no-any-return]
+
+
+class WithoutSnapshots(Wrapper, name="CopyingWrapper"):
+    def keep_beside(self, path: str) -> None:
+        pass
+
+
 class Comparing(Mirrored):
     durable_snapshots = True
 
@@ -158,8 +175,9 @@ def in_places(*repositories: SnapshotRepository) -> Shards:
 Make = Callable[[Path], RaftApp]
 NO_PLACE, SHARED = "has no durable place", "shares the place"
 REFUSED: dict[str, tuple[Make, str]] = {
-    "without keep_beside": (lambda _: Unplaced(to_raft_app(Orders())), NO_PLACE),
-    "in memory": (lambda _: in_places(MemoryRepository()), NO_PLACE),
+    "without keep_beside": (lambda _: Hiding(to_raft_app(Orders())), NO_PLACE),
+    "in memory": (lambda _: Hiding(to_raft_app(Orders(), MemoryRepository())), NO_PLACE),
+    "without snapshots": (lambda _: WithoutSnapshots(to_raft_app(Orders())), "must pass copy_snapshot"),
     "both beside the log": (lambda _: shards(PlacedShards, 1, 2), SHARED),
     "read only from the first": (lambda _: shards(Mirrored, 1, 2), SHARED),
     "one directory": (lambda path: in_places(FileRepository(path), Reversing(path)), SHARED),
@@ -201,17 +219,19 @@ def test_wrapper_with_durable_snapshots_cuts_its_log(tmp_path: Path, make: Make)
         assert node.read(b"") == state
 
 
+@pytest.mark.parametrize("make", [lambda: Unplaced(to_raft_app(Orders())), lambda: shards(Shards, 1)])
+def test_wrapper_that_visibly_lacks_a_place_does_not_start(tmp_path: Path, make: Callable[[], RaftApp]) -> None:
+    with pytest.raises(ConfigError, match=NO_PLACE):
+        Directory(tmp_path).node(make())
+
+
 def test_rule_44_log_without_a_path_is_no_place(tmp_path: Path) -> None:
     class Pathless(SqliteStorage):
         snapshots_path = ""
 
     members = {"n1": free_addresses(1)[0]}
-    with RaftNode(
-        CopyingWrapper(to_raft_app(Orders())), Pathless(tmp_path / "log.db"), id="n1", bootstrap=members
-    ) as node:
-        node.apply(b"")
-        with pytest.raises(SnapshotFailed, match=NO_PLACE):
-            node.take_snapshot()
+    with pytest.raises(ConfigError, match=NO_PLACE):
+        RaftNode(CopyingWrapper(to_raft_app(Orders())), Pathless(tmp_path / "log.db"), id="n1", bootstrap=members)
     with pytest.raises(ConfigError, match="snapshots are in memory"):
         RaftNode(DatabaseApp(), Pathless(tmp_path / "other.db"), id="n1", bootstrap=members)
 
@@ -223,10 +243,10 @@ def test_rule_44_sql_app_without_a_place_does_not_open() -> None:
 
 def test_wrapper_around_an_object_survives_a_restart_and_its_correction(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
-    for count, kind in enumerate([Unplaced, Unplaced, CopyingWrapper, CopyingWrapper]):
+    for count, kind in enumerate([WithoutSnapshots, WithoutSnapshots, CopyingWrapper, CopyingWrapper]):
         with directory.node(kind(to_raft_app(ObjectApp(Structures))), config=CUTTING) as node:
             notes = Structures.over(node).list("notes")
             assert len(notes) == count
             notes.append("note")
-            with pytest.raises(SnapshotFailed, match=NO_PLACE) if kind is Unplaced else nullcontext():
+            with pytest.raises(SnapshotFailed) if kind is WithoutSnapshots else nullcontext():
                 node.take_snapshot()

@@ -103,7 +103,7 @@ class StateCheckMode(Enum):
     """Whether the states of the servers are compared, and what follows from a difference."""
 
     NONE = auto()
-    """The app can't compute a hash of its state."""
+    """The app can't compute a hash of its state. At most its replies are compared (reply_checks.py)."""
     ADVISORY = auto()
     """The app has only a default hash, so a difference is only reported (advisory_checks.py)."""
     BINDING = auto()
@@ -116,7 +116,16 @@ class OwnStateChecks:
     resumed_index: the last entry of the log with which the server has restarted; 0 at its first start.
     """
 
-    __slots__ = ("_resumed_index", "hash_seconds", "hashes", "is_wanted", "last_index", "mode")
+    __slots__ = (
+        "_resumed_index",
+        "has_replies",
+        "hash_seconds",
+        "hashes",
+        "is_wanted",
+        "last_index",
+        "mode",
+        "replies",
+    )
 
     def __init__(self, mode: StateCheckMode, resumed_index: int = 0) -> None:
         self.mode = mode
@@ -126,6 +135,8 @@ class OwnStateChecks:
         self.last_index = 0  # the last entry with a state check; 0 if there was none since the start
         self.hashes: tuple[StateHash, ...] = ()  # of the last checks, and never of a state that was replaced
         self.hash_seconds = 0.0  # duration of the last advisory hash
+        self.has_replies = False  # whether the app keeps a checksum of its replies, and has given any (reply_checks.py)
+        self.replies: StateHash | None = None  # that checksum at its last check
 
     def record(self, made: StateHash, seconds: float) -> None:
         """Keep a hash that the app has computed in `seconds`, for the next heartbeat replies."""
@@ -137,3 +148,4 @@ class OwnStateChecks:
     def drop_hashes(self) -> None:
         """Stop reporting the hashes, because the state is wrong or is being replaced."""
         self.hashes = ()
+        self.replies = None

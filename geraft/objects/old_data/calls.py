@@ -6,16 +6,8 @@ a global variable is lost with the next snapshot. A node can detect neither, so 
 
 from __future__ import annotations
 
-import os
-
+from geraft.common.accepted_edits import VARIABLE
 from geraft.errors import ClassEdited
-
-VARIABLE = "GERAFT_ACCEPT_EDITS"
-
-
-def are_old_calls_accepted(class_name: str) -> bool:
-    """Return whether GERAFT_ACCEPT_EDITS names the class."""
-    return class_name in map(str.strip, os.environ.get(VARIABLE, "").split(","))
 
 
 def old_call_error(class_name: str, index: int) -> ClassEdited:

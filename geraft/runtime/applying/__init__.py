@@ -11,6 +11,8 @@ batches             applies batches of entries to the app and to the ClusterStat
 installer           replaces the state as a whole: at the start, and with a snapshot of the leader
 read_gate           keeps reads away from a state that is only half installed
 state_hash_checker  compares hashes of the state with the majority's
+reply_checker       compares the checksum of replies with that of the first run, and with the majority's
+rebuilder           takes back a failed command of a user's SimpleRaftApp
 costly_entries      verdicts about commands that may exhaust the nodes
 deadlines           passes log time to the app, and reports its next deadline
 app_disk            commits and resumes apps that store their state on their own disk

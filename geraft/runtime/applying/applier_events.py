@@ -12,6 +12,8 @@ from geraft.core.events import (
     DeadlineUpdated,
     ProbationPassed,
     ReplaceDivergedState,
+    RepliesChecked,
+    RepliesGiven,
     SnapshotFetched,
     SnapshotFetchFailed,
     StateHashed,
@@ -77,6 +79,9 @@ class NodeApplierEvents(ApplierEvents):
         self._reported_index = index
         self._dispatcher.send(signals.applied, first_index=first_index, last_index=index)
 
+    def state_rebuilt(self) -> None:
+        self._events.applied(self._reported_index)  # the loop runs waiting reads after each such event
+
     def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
         self._dispatcher.send(signals.apply_failed, index=index, attempt=attempt, error=error)
 
@@ -95,6 +100,12 @@ class NodeApplierEvents(ApplierEvents):
 
     def state_hashed(self, made: StateHash) -> None:
         self._events.put_without_waking(StateHashed(made=made, seconds=self._hash_checker.seconds))
+
+    def replies_given(self) -> None:
+        self._events.put_without_waking(RepliesGiven())
+
+    def replies_checked(self, made: StateHash) -> None:
+        self._events.put_without_waking(RepliesChecked(made=made))
 
     def state_diverged(self, index: int, sound_index: int, last_wrong_index: int, error: str) -> None:
         """Quarantine the app's state, and mark the snapshots that were made after sound_index as damaged."""

@@ -18,6 +18,7 @@ from geraft.runtime.applying.costly_entries import CostlyEntries
 from geraft.runtime.applying.deadlines import AppDeadlines
 from geraft.runtime.applying.pauses import Stopped
 from geraft.runtime.applying.progress import Progress
+from geraft.runtime.applying.reply_checker import ReplyChecker
 from geraft.runtime.applying.retries import APP_ERRORS, Retrier, may_retry, refusal
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
 from geraft.runtime.disk_reserve import DiskReserve
@@ -53,11 +54,15 @@ class BatchApplier:
 
     app_disk: the app's own disk; None if it has none.
     disk_reserve: the node's reserve of disk space; None in a replay.
+    hash_checker: None if the state checks are to be skipped.
+    reply_checker: None unless the app is a user's state machine.
+    check_name: a function that raises for the name of another app.
     on_snapshot_request: a callback that receives what process_write has asked for, and the index of the entry.
     label: the node's name in log messages.
     cluster_state: the ClusterState after the last applied entry.
     some_failed: whether a reply was an error, since the applier last reset this attribute.
     command_index: the index of the command that the app is applying or retrying; 0 between commands. Any thread.
+    last_command_index: the end of the last batch that may have had commands for the app.
     stuck_index: the index of the command that was being retried when the node stopped; 0 if there is none.
     """
 
@@ -72,7 +77,9 @@ class BatchApplier:
         links: NodeLinks,
         disk_reserve: DiskReserve | None,
         costly: CostlyEntries,
-        hash_checker: StateHashChecker,
+        hash_checker: StateHashChecker | None,
+        reply_checker: ReplyChecker | None,
+        check_name: Callable[[str], None],
         on_snapshot_request: Callable[[MakeSnapshot, int], None],
         label: str,
     ) -> None:
@@ -84,6 +91,8 @@ class BatchApplier:
         self._disk_reserve = disk_reserve
         self._costly = costly
         self._hash_checker = hash_checker
+        self._reply_checker = reply_checker
+        self._check_name = check_name
         self._on_snapshot_request = on_snapshot_request
         self._label = label
         self.deadlines = AppDeadlines(app, retrier, links, label)
@@ -91,16 +100,26 @@ class BatchApplier:
         self.some_failed = False
         self.command_index = 0
         self.stuck_index = 0
+        self.last_command_index = 0
 
-    def restore(self, encoded: bytes) -> None:
+    def restore(self, encoded: bytes, index: int) -> None:
         """Continue with an encoded ClusterState, from a snapshot or from the app's disk.
 
-        The app must already hold the state of the same entry. It receives the feature level for the next entries.
+        The app must already hold the state after that index. It receives the feature level for the next entries.
         """
         self.cluster_state = self._decode(encoded)
+        self._adopt_rules(index)
         self.command_index = 0
         self.deadlines.time_came_last = False
         self._notify_feature_level()
+
+    def _adopt_rules(self, index: int) -> None:
+        """Check the name of the app, and begin the checksum of replies after this entry if none goes on."""
+        self._check_name(self.cluster_state.app_name)
+        if self._reply_checker is not None:
+            self._reply_checker.begin(self.cluster_state, index)
+        else:
+            self.cluster_state.replies = None
 
     def _decode(self, encoded: bytes) -> ClusterState:
         cluster_state = ClusterState.decode(encoded)
@@ -130,6 +149,8 @@ class BatchApplier:
         if has_time_passed and self.deadlines.wants_time:
             self.deadlines.pass_time(cluster_state.time, batch.first_index)
         self.deadlines.time_came_last = kind not in COMMAND_KINDS
+        if kind is EntryKind.SESSION or kind is EntryKind.COMMAND:
+            self.last_command_index = batch.last_index
         if kind is EntryKind.SESSION:
             self._apply_sessions(batch, replies, yield_timer)
         elif kind is EntryKind.COMMAND:
@@ -140,7 +161,7 @@ class BatchApplier:
             self._apply_other(batch, replies)
 
     def _apply_commands(self, batch: EntryBatch, replies: list[Any] | None, yield_timer: YieldTimer) -> None:
-        process = yield_timer.yielding(self._process)
+        process = yield_timer.yielding(self._process if self.cluster_state.replies is None else self._process_summed)
         index = batch.first_index
         no_snapshot = MakeSnapshot.NONE  # looked up once for the whole batch
         commands = iter(batch.commands)
@@ -156,7 +177,7 @@ class BatchApplier:
     def _apply_sessions(self, batch: EntryBatch, replies: list[Any] | None, yield_timer: YieldTimer) -> None:
         """Apply a batch of session commands. Each write is passed to the app only once."""
         snapshot_request = MakeSnapshot.NONE
-        process = yield_timer.yielding(self._process)
+        process = yield_timer.yielding(self._process if self.cluster_state.replies is None else self._process_summed)
 
         def write(command: bytes, index: int) -> bytes | GeraftError:
             nonlocal snapshot_request
@@ -178,6 +199,7 @@ class BatchApplier:
         for index, command in enumerate(batch.commands, batch.first_index):
             self._commit_preceding(index)  # an app with its own disk may have to open it again for the new rules
             if self.cluster_state.raise_level(command):
+                self._adopt_rules(index)
                 with contextlib.suppress(Refused):  # a refusal changes nothing, on any node
                     self._retrier.call("feature_level_raised", self._notify_feature_level, index)
                 level = self.cluster_state.feature_level
@@ -193,11 +215,21 @@ class BatchApplier:
 
     def _apply_other(self, batch: EntryBatch, replies: list[Any] | None) -> None:
         """Apply entries that have no commands for the app. They may hold a state check."""
-        if batch.check is not None:
-            self._hash_checker.check(self.cluster_state, batch.check, batch.last_entry)
+        check, index = batch.check, batch.last_index
+        if check is not None and self._hash_checker is not None:
+            if not check.of_replies:
+                self._hash_checker.check(self.cluster_state, check, batch.last_entry)
+            elif self._reply_checker is not None and self._reply_checker.check(self.cluster_state, check, index):
+                self._hash_checker.note_other_replies(index)
         self._progress.move_to(batch.last_index)
         if replies is not None:
             replies.extend(batch.commands)
+
+    def _process_summed(self, command: bytes, index: int) -> tuple[bytes | GeraftError, MakeSnapshot]:
+        answer = self._process(command, index)
+        assert self.cluster_state.replies is not None
+        self.cluster_state.replies.add(answer[0])
+        return answer
 
     def _process(self, command: bytes, index: int) -> tuple[bytes | GeraftError, MakeSnapshot]:
         """Pass a command to the app's process_write. Retry only after exceptions that process_write itself raises.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -29,6 +30,9 @@ class ApplierEvents:
     def applied(self, index: int) -> None:
         """The app has applied the log up to index."""
 
+    def state_rebuilt(self) -> None:
+        """The state is whole again after a failed call, so the reads that were held back may run."""
+
     def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
         """The app has raised an exception, and will be called again."""
 
@@ -47,6 +51,12 @@ class ApplierEvents:
 
     def state_hashed(self, made: StateHash) -> None:
         """A hash of the state was computed."""
+
+    def replies_given(self) -> None:
+        """A user's app has given its first replies since the last check of replies."""
+
+    def replies_checked(self, made: StateHash) -> None:
+        """The app has applied a check of replies, with this checksum."""
 
     def state_diverged(self, index: int, sound_index: int, last_wrong_index: int, error: str) -> None:
         """The state after index differs from the majority's.
@@ -92,6 +102,10 @@ class SnapshotMaker:
 
     def after_probation(self) -> None:
         """The state is trusted again, so snapshots may be made of it."""
+
+    def checked_up_to(self, index: int, stack: ExitStack) -> Snapshot | None:
+        """Return the newest intact snapshot up to the index. It is not deleted until the stack is closed."""
+        return None
 
     def on_fetch_started(self, index: int) -> None:
         """The app is about to store a snapshot of the leader."""

@@ -80,7 +80,7 @@ class Installer:
     def resume_after(self, index: int, sessions: bytes) -> None:
         """Continue after this entry, whose state the app has. sessions: the encoded ClusterState after it."""
         self._progress.reset_to(index)
-        self._batches.restore(sessions)
+        self._batches.restore(sessions, index)
 
     def resume_from_snapshot(self, snapshot: Snapshot) -> None:
         """Continue after a snapshot that the app has installed at the start. Exceptions of the app propagate."""
@@ -117,7 +117,7 @@ class Installer:
             else:
                 self.room.install(snapshot, self._pause)
             self._recent.forget()
-            self._batches.restore(snapshot.sessions)
+            self._batches.restore(snapshot.sessions, snapshot.index)
         except BaseException as error:
             self._read_gate.close()
             if isinstance(error, Refused):  # the retrier would take it for a result

@@ -10,6 +10,7 @@ from geraft.common.app_base import is_included_app
 from geraft.common.read_deadline import start_deadline
 from geraft.common.time_limits import time_limits
 from geraft.errors import ReadTimeout
+from geraft.replicated.whole_commands import StateTorn
 from geraft.threads.native import monotonic
 from geraft.threads.signal_handlers import raise_interrupt
 from geraft.threads.waiters import sleep
@@ -50,6 +51,7 @@ class ReadGate:
 
     def read(self, request: bytes) -> bytes:
         """Return the answer of process_read for a whole state. Raises ReadTimeout, and the errors of the app."""
+        deadline = 0.0
         while True:
             changes = self._changes
             if changes & 1:
@@ -58,6 +60,11 @@ class ReadGate:
             try:
                 step = self._applier_step
                 answer = self._app.process_read(request) if step is None else self._read_noted(request, step)
+            except StateTorn:  # the applier is about to close the gate
+                deadline = deadline or start_deadline.get() or monotonic() + time_limits.call_seconds
+                if monotonic() > deadline:
+                    raise
+                sleep(POLL_SECONDS)
             except Exception as error:
                 if self._changes == changes:
                     raise

@@ -55,6 +55,8 @@ class Retrier:
     first_seconds, max_seconds: the first and the longest pause. Each pause is twice as long as the one before it.
     pause: a function that sleeps for the given seconds, and raises Stopped if the node stops.
     raise_if_stopping: a function that raises Stopped if the node stops.
+    undo: a function that takes back what a failed call has changed. It receives the name and the index of the call, and
+    raises what the app raises.
     show_error: a callback that receives the description of each failure, and "" when the call has succeeded.
     label: the node's name in log messages.
     """
@@ -66,6 +68,7 @@ class Retrier:
         max_seconds: float,
         pause: Callable[[float], None],
         raise_if_stopping: Callable[[], None],
+        undo: Callable[[str, int], None],
         show_error: Callable[[str], None],
         links: NodeLinks,
         label: str,
@@ -74,6 +77,7 @@ class Retrier:
         self.max_seconds = max_seconds
         self._pause = pause
         self._raise_if_stopping = raise_if_stopping
+        self._undo = undo
         self._show_error = show_error
         self._label = label
         self._links = links
@@ -113,6 +117,7 @@ class Retrier:
 
         def call_again() -> Any:
             self._raise_if_stopping()
+            self._undo(called, index)  # only if the last attempt to do so has failed
             try:
                 return call()
             except Refused as refused:
@@ -151,3 +156,8 @@ class Retrier:
             message += ". If the command itself is invalid, process_write must raise geraft.Refused"
         log.error(message, self._label, failure, exc_info=error if attempt == 1 else None)
         self._links.events.apply_failed(index, attempt, error)
+        try:
+            self._undo(called, index)  # at once, so that reads go on during the pause
+        except APP_ERRORS as other:
+            if not may_retry(other):
+                raise

@@ -140,6 +140,12 @@ class StateHashChecker:
         if made is not None:
             self._take_and_report(cluster_state, made)
 
+    def note_other_replies(self, index: int) -> None:
+        """Raise Diverged in a node, as the check at this index has proved that the app's replies are wrong."""
+        if self._links.events.quarantines:
+            self._failed_index = index
+            raise Diverged(index - 1)
+
     def take_ready(self, cluster_state: ClusterState, ready: StateHashReady) -> bool:
         """Record a hash from the background, unless it is outdated. Return whether the state needs a quarantine."""
         is_outdated = ready.replacements != self._replacements

@@ -214,7 +214,7 @@ class StatusReporter:
         if is_quiescent:
             explanation += "; is quiescent until there is something to do"
         leader = raft.leadership
-        if difference := leader.tally.difference if leader is not None else "":
+        if difference := (leader.tally.difference or leader.reply_tally.difference) if leader is not None else "":
             explanation += f"; {difference}"
         not_ready_reason = parts.readiness.not_ready_reason or read_failure
         if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):

@@ -281,13 +281,13 @@ class SnapshotCatalogue:
             self._mark_damaged(snapshot, error)
             raise
 
-    def newest_checked(self, stack: contextlib.ExitStack) -> Snapshot | None:
-        """Verify snapshots, newest first, and return the first readable one. A fold must not start from a damaged
-        snapshot.
+    def newest_checked(self, stack: contextlib.ExitStack, last_index: int) -> Snapshot | None:
+        """Verify the snapshots up to last_index, newest first, and return the first readable one. A fold must not start
+        from a damaged snapshot.
 
         The snapshot is protected from deletion until the ExitStack is closed.
         """
-        while (snapshot := self.newest) is not None:
+        while (snapshot := next((one for one in reversed(self.kept) if one.index <= last_index), None)) is not None:
             with self._guard:
                 self._in_use[snapshot.index] += 1
             stack.callback(self._release, snapshot.index)

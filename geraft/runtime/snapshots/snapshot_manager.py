@@ -356,6 +356,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._set_due()
         with self._guard:
             self._begun_at_bytes.pop(index, None)
+            waiting = self._wanted.pop(index, [])
+        message = f"no snapshot of {index} could be made: {error!r}"
         self._is_unsupported = isinstance(error, NotImplementedError)
         if by_growth and self._is_unsupported:
             log.log(
@@ -363,8 +365,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 "the app makes no snapshots, so the log grows without end and each start applies all of it: %s",
                 error or "NotImplementedError",
             )
+            fail(waiting, SnapshotFailed(message))
             return
-        message = f"no snapshot of {index} could be made: {error!r}"
         log.log(
             logging.INFO if self._failure else logging.ERROR,  # an app may ask for a snapshot after every write
             "%s; the log is kept",
@@ -373,9 +375,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         )
         with self._guard:
             self._failure = message
-            waiting = self._wanted.pop(index, [])
         fail(waiting, SnapshotFailed(message))
         self._report_failure(index, error)
+
+    def checked_up_to(self, index: int, stack: contextlib.ExitStack) -> Snapshot | None:
+        return self.catalogue.newest_checked(stack, index)
 
     def on_fetch_started(self, index: int) -> None:
         """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
@@ -431,10 +435,13 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         if self._has_put_off or (self.newest is not None and self.is_automatic):
             self.make()
 
-    def request(self) -> Waiter:
-        """Start a snapshot as `make` does; return the waiter that gets its index."""
+    def request(self, *, is_optional: bool = False) -> Waiter:
+        """Start a snapshot as `make` does; return the waiter that gets its index.
+
+        is_optional: whether the snapshot counts as one that the growth of the log has caused.
+        """
         waiter = Waiter()
-        self.make(waiter)
+        self._ask(waiter, may_copy=True, by_growth=is_optional)
         return waiter
 
     def run_in_background(self, run: Callable[[], None]) -> None:
@@ -663,7 +670,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def store_fold(self, index: int) -> None:
         """Let the app fold the stored entries up to the index. Blocks, and raises the errors of the app."""
         with contextlib.ExitStack() as stack:
-            fold_log(self._app, self._storage, self.catalogue.newest_checked(stack), index)
+            fold_log(self._app, self._storage, self.catalogue.newest_checked(stack, index), index)
 
     def _exists_already(self, index: int) -> bool:
         """Whether a snapshot of index is recorded or about to be, so that none has to be made.

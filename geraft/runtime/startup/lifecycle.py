@@ -10,8 +10,8 @@ A node starts in this order (NodeRuntime._begin):
    app from its own disk or files [resume], or from the newest snapshot that is readable and that the hook has not
    excluded. The data of another app ends the start [on_foreign_snapshot, before_empty_state].
 3. The hub creates the core, the transport and the node loop, but starts none of them.
-4. The applier starts the extension [on_start]. If that asks for a replay, the applier applies these entries
-   [after_batch, after_replay]. An error fails the start, and the log is then unchanged.
+4. The applier starts the extension [on_start]. It replays the entries whose replies the node has recorded
+   [after_batch]. An error fails the start, and the log is then unchanged.
 5. The log writer records the name of the app. The transport starts, and the node asks the other members whether it
    may run.
 6. The node accepts calls, and its loop begins [the hooks for calls].

@@ -1,15 +1,14 @@
-"""Applies the entries after the snapshot again while a node starts, if the app asks for that. An app can use this
-replay to detect that its code was edited and now gives other results.
+"""Applies the entries after the snapshot again while a node starts, up to the last one whose reply it has recorded.
 
 These entries are known to be committed, so the replay needs no leader. It runs before the node contacts other members
-or writes to its store. So a start with an app that rejects its replay fails, and changes nothing. Only a replay
-that takes longer than a few seconds continues after the start (docs/internals/hazards.md).
+or writes to its store. So a start with an app that gives other replies fails, and changes nothing. Only a replay that
+takes longer than a few seconds continues after the start (docs/internals/hazards.md, rule 53).
 """
 
 from __future__ import annotations
 
 from geraft.common.time_limits import time_limits
-from geraft.core.events import AppCodeEdited, CommitReported
+from geraft.core.events import CommitReported
 from geraft.runtime.startup.lifecycle import Lifecycle, Phase, StartDeadline
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
@@ -30,13 +29,7 @@ def replay_log(life: Lifecycle, start: StartDeadline, last_index: int) -> None:
     def begin() -> None:
         parts.events.is_open = True  # the applier's events wait in the inbox
         parts.driver.step(CommitReported(term=parts.raft.log.last_entry.term, index=last_index))
-        parts.applier.run_soon(end)
-
-    def end() -> None:
-        if parts.extension.after_replay():
-            parts.events.put(AppCodeEdited(index=last_index))  # first, so the core has it before the snapshot
-            parts.snapshot_manager.make()
-        finish([replayed], [None])
+        parts.applier.run_soon(lambda: finish([replayed], [None]))
 
     hub.call(begin, timeout_seconds=start.left())
     deadline = monotonic() + min(time_limits.local_replay_seconds, start.left() / 2)

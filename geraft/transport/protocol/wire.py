@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import pairwise
 from typing import Any, Protocol
@@ -200,6 +200,7 @@ def encode_in_pieces(
                 lease_asked_us=message.lease_asked_us,
                 wants_state_check=message.wants_state_check,
                 on_probation=message.on_probation,
+                replies=None if message.replies is None else records.encode_state_hash(message.replies),
             )
         case RequestVote():
             record = pb.RequestVoteReq(
@@ -464,7 +465,8 @@ def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
             record.disk_planned_bytes,
             record.disk_snapshot_bytes,
         ),
-        state_hashes=_checked_hashes(record) if record.state_hashes else (),
+        state_hashes=_checked_hashes(record.state_hashes) if record.state_hashes else (),
+        replies=_checked_hashes([record.replies])[0] if record.HasField("replies") else None,
         state_wanted_from=checked_index(record.state_wanted_from),
         lease_asked_us=_checked_time(record.lease_asked_us),
         wants_state_check=record.wants_state_check,
@@ -473,11 +475,11 @@ def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
     )
 
 
-def _checked_hashes(record: pb.HeartbeatRep) -> tuple[StateHash, ...]:
-    if len(record.state_hashes) > STATE_HASHES_MAX:
-        raise BadMessage(f"{len(record.state_hashes)} state hashes in one message: the limit is {STATE_HASHES_MAX}")
+def _checked_hashes(hashes: Sequence[pb.StateHash]) -> tuple[StateHash, ...]:
+    if len(hashes) > STATE_HASHES_MAX:
+        raise BadMessage(f"{len(hashes)} state hashes in one message: the limit is {STATE_HASHES_MAX}")
     try:
-        return tuple(map(records.decode_state_hash, record.state_hashes))
+        return tuple(map(records.decode_state_hash, hashes))
     except records.BadRecord as error:
         raise BadMessage(str(error)) from None
 

@@ -1,0 +1,54 @@
+"""ReplyChecksum: one CRC-32 of all replies of a user's app (docs/internals/hazards.md, rule 53)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from struct import Struct
+
+from zlib_ng.zlib_ng import crc32
+
+from geraft.core.entries import StateHash, append_state_hash
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.encoding import decode_state_hash, encode_state_hash
+
+_ORIGIN = Struct(">IQ")
+_HASH = Struct(">III")
+_NO_REPLY = b"\xff\x00refused"
+
+
+@dataclass(slots=True)
+class ReplyChecksum:
+    """The checksum of the replies to all commands after the entry at since_index.
+
+    version: the state_hash_version of the app that has given these replies.
+    checked: the hashes at the last checks of replies.
+    """
+
+    version: int
+    since_index: int
+    value: int = 0
+    checked: tuple[StateHash, ...] = ()
+
+    def add(self, reply: object) -> None:
+        """Add the reply to a command. All errors count as the same reply, so an edit may reword a refusal."""
+        self.value = crc32(reply if type(reply) is bytes else _NO_REPLY, (self.value + 1) & 0xFFFFFFFF)
+
+    @property
+    def hash(self) -> bytes:
+        """The checksum as StateHash.hash. The version follows the method, which stands for it and since_index."""
+        return _HASH.pack(crc32(_ORIGIN.pack(self.version, self.since_index)), self.version, self.value)
+
+    def note_check(self, index: int) -> StateHash:
+        """Keep and return the hash for the check at this index."""
+        made = StateHash(index, self.hash)
+        self.checked = append_state_hash(self.checked, made)
+        return made
+
+    def encode(self) -> pb.ReplyChecksum:
+        checked = map(encode_state_hash, self.checked)
+        return pb.ReplyChecksum(version=self.version, since_index=self.since_index, value=self.value, checked=checked)
+
+    @classmethod
+    def decode(cls, record: pb.ReplyChecksum) -> ReplyChecksum:
+        """Raises BadRecord."""
+        return cls(record.version, record.since_index, record.value, tuple(map(decode_state_hash, record.checked)))

@@ -1,0 +1,109 @@
+"""ReplyChecker: detects that a user's app gives other replies than in its first run, or than on the other nodes
+(docs/internals/hazards.md, rule 53)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from geraft.app import RaftApp
+from geraft.common.accepted_edits import VARIABLE, are_edits_accepted
+from geraft.common.logs import Logger
+from geraft.core.entries import EntryId, StateCheck, StateHash
+from geraft.errors import ClassEdited
+from geraft.replicated.cluster_state import ClusterState
+from geraft.replicated.reply_checksum import ReplyChecksum
+from geraft.runtime.applying.callbacks import NodeLinks
+from geraft.storage.reply_record import ReplyRecord
+
+log = Logger(__name__)
+
+
+class ReplyChecker:
+    """Compares the checksum in the ClusterState with the reply record and the log. For the applier's thread only.
+
+    name: the name of the app.
+    differing_index: the first check at which the replies have differed from those in the log; 0 if there is none.
+    expected: the recorded hash that the replay at the start has yet to reach; None if there is none. Until then the
+    node serves and stores nothing.
+    """
+
+    def __init__(self, app: RaftApp, name: str, links: NodeLinks) -> None:
+        self._version = app.state_hash_version
+        self._name = name
+        self._links = links
+        self._record = ReplyRecord()
+        self._recorded_value = 0
+        self._is_check_wanted = False
+        self._replayed = range(0)  # the entries from before the start that only the log can confirm
+        self.differing_index = 0
+        self.expected: StateHash | None = None
+
+    def begin(self, cluster_state: ClusterState, index: int) -> None:
+        """Continue with the state after this entry, and restart its checksum if it has none of the app's version."""
+        replies = cluster_state.replies
+        if cluster_state.rules.summed_replies and (replies is None or replies.version != self._version):
+            cluster_state.replies = ReplyChecksum(self._version, index)
+        self._recorded_value = 0
+
+    def resume(
+        self, record: ReplyRecord, applied_index: int, last_index: int, term_at: Callable[[int], int | None]
+    ) -> None:
+        """Take over the record of the node, and expect its newest hash that the log leads to.
+
+        applied_index: the last entry in the app's state. last_index: the last entry that has to be compared.
+        """
+        self._record = record
+        for entry, hash in sorted(record.read().items()):
+            if applied_index < entry.index <= last_index and term_at(entry.index) == entry.term:
+                self.expected = StateHash(entry.index, hash)
+        self._replayed = range((self.expected.index if self.expected else applied_index) + 1, last_index + 1)
+
+    def close(self) -> None:
+        self._record.close()
+
+    def after_entries(self, cluster_state: ClusterState, last_entry: EntryId) -> None:
+        """Record the checksum, or compare it during the replay. Call this before any answer. Raises ClassEdited."""
+        replies = cluster_state.replies
+        if (expected := self.expected) is not None:
+            if last_entry.index < expected.index:
+                return
+            if replies and last_entry.index == expected.index and expected.contradicts(StateHash(0, replies.hash)):
+                self.refuse_edit(expected.index)
+            self.expected = None
+        if replies is not None and replies.value != self._recorded_value:
+            self._recorded_value = replies.value
+            self._record.write(last_entry, replies.hash)
+            if not self._is_check_wanted:
+                self._is_check_wanted = True
+                self._links.events.replies_given()
+
+    def check(self, cluster_state: ClusterState, check: StateCheck, index: int) -> bool:
+        """Apply the check at this index. Return whether it proves that the state is wrong. Raises ClassEdited."""
+        replies, agreed = cluster_state.replies, check.agreed
+        if replies is None:
+            return False
+        own = next((one for one in replies.checked if agreed is not None and one.index == agreed.index), None)
+        if own is not None and agreed is not None and own.contradicts(agreed):
+            self.differing_index = self.differing_index or agreed.index
+            if agreed.index in self._replayed:
+                self.refuse_edit(agreed.index)
+            elif agreed.full and self.expected is None:
+                return True
+        if check.full:
+            replies = cluster_state.replies = ReplyChecksum(self._version, index)
+        self._is_check_wanted = False
+        self._links.events.replies_checked(replies.note_check(index))
+        return False
+
+    def refuse_edit(self, index: int) -> None:
+        """Raise ClassEdited for other replies up to this entry, unless the operator has accepted them."""
+        found = (
+            f"the app {self._name!r} gives other replies to the commands up to entry {index} than in their first run"
+        )
+        if not are_edits_accepted(self._name):
+            raise ClassEdited(
+                f"{found}, so its code was edited or is not deterministic. Nothing was changed. Use the earlier code,"
+                " and deploy after a clean stop. If only the form of the replies has changed, raise the app's"
+                f" state_hash_version. To accept the other results, set {VARIABLE}={self._name} once"
+            )
+        log.warning("%s, which %s accepts", found, VARIABLE)
