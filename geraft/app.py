@@ -59,20 +59,18 @@ class RaftApp(AppBase, ABC):
     Determinism: the same log must give the same state on every node. process_write may depend only on the state, the
     command, the index and the last time given to time_passed: not on clocks, random numbers or the order of a set.
 
-    Name: declare one with `class Stock(RaftApp, name="stock")`, and keep it when you rename the class. Subclasses
-    inherit it. A data directory records the name, and then refuses any app of another name with StorageForeign. To
-    change the name, or to return to code that declares none, stop the node and delete the file log.db.app beside its
-    log. That file holds none of your data, and the next start writes it again.
+    Name: the cluster records the name of the class, and then refuses any app of another name with StorageForeign. You
+    can declare a name instead, with `class Stock(RaftApp, name="stock")`, which subclasses inherit. A renamed class
+    must declare its old name.
 
     Wrappers: an app that wraps another one must pass on all methods and attributes, including those that RaftApp itself
     defines. If it declares no name, it takes the declared name of the app that it holds in an attribute. Each wrapped
     app needs a durable place for its snapshots. For a single app, it is enough to pass on keep_beside(). Give each of
-    several apps its own directory, with to_raft_app(app, FileRepository(directory)). Otherwise the node warns, and
-    keeps its whole log or rejects the snapshots.
+    several apps its own directory, with to_raft_app(app, FileRepository(directory)). Otherwise the app refuses its
+    snapshots with ConfigError. A wrapped SimpleRaftApp folds only if it overrides fold(), so pass on copy_snapshot().
 
     A wrapper that drops commands must leave them out of fold_snapshot() too. A wrapper that passes commands on later,
-    for example in groups, needs a copy_snapshot() that first passes on the waiting commands. Otherwise the node may
-    reject its snapshots.
+    for example in groups, needs a copy_snapshot() that first passes on the waiting commands.
 
     If the snapshot methods raise NotImplementedError, or the snapshot is empty, the node keeps its whole log. The node
     reports that in its log output, and tries another snapshot each time the Raft log has doubled in size. So store at
@@ -85,8 +83,8 @@ class RaftApp(AppBase, ABC):
     A node with a log on disk rejects an app that sets durable_snapshots to False. The node deletes the log entries that
     a snapshot covers, so it could not rebuild the state if a restart lost the snapshot.
 
-    Set it to True in a wrapper that stores the snapshots of a result of to_raft_app() by itself. The node then does not
-    check whether that result could provide them after a restart.
+    Set it to True in a wrapper that stores the snapshots of a result of to_raft_app() by itself. That result then
+    accepts any place for its snapshots, if the wrapper holds it in an attribute, or in a list or dict there.
     """
 
     reads_in_callers: bool = True
@@ -105,9 +103,10 @@ class RaftApp(AppBase, ABC):
     recorded, so each node needs a directory of its own."""
 
     state_hash_version: int = 1
-    """Version of the app's hash function. Increase it when a release of the app changes state_hash().
+    """Version of the app's hashes. Increase it when a release of the app changes state_hash() or the form of replies.
 
-    Two nodes compare their hashes only if they have the same state_hash_version.
+    Two nodes compare their hashes only if they have the same state_hash_version. A new version restarts the checksum of
+    the app's replies.
     """
 
     @abstractmethod
@@ -222,7 +221,7 @@ class RaftApp(AppBase, ABC):
         anew: if True, compute the hash from the whole state. The node passes True after the nodes' hashes have
         differed, because the fault may be in an incrementally updated hash and not in the state.
 
-        If the app does not define this method, the nodes do not compare their states.
+        If the app does not define this method, the nodes compare a checksum of its replies instead.
         """
         return None
 

@@ -226,7 +226,7 @@ class Config:
     check also follows each restart of a member. 0 disables the checks.
 
     Only the leader's state_check_entries is used. The nodes also compare replicated objects that have no state_hash
-    method, and the value 0 turns that comparison off too.
+    method, and the replies of your state machine. The value 0 turns these comparisons off too.
     """
     leader_priority: int = _tunable(0, may_be_zero=True)
     """Preference for this node as the leader, from 0 to 1000. Leadership moves to the voter with the highest value.

@@ -308,11 +308,12 @@ class RecoveryRefused(StartRefused):
 
 
 class ClassEdited(StartRefused):
-    """The class of a replicated object could compute or show wrong data for what the node has stored.
+    """Your class could compute or show wrong data for what the node has stored.
 
-    The class has renamed an attribute, for example (docs/data/changing-a-class.md). Or the log has calls that release
-    0.8.0 or an earlier one has stored without their outcomes (docs/operations/upgrades.md). Nothing is lost, and the
-    message says what you can do.
+    A state machine gives other replies to old commands than in their first run (docs/toolkit/state-machine.md). Or a
+    replicated class has renamed an attribute, for example (docs/data/changing-a-class.md). Or the log has calls that
+    release 0.8.0 or an earlier one has stored without their outcomes (docs/operations/upgrades.md). Nothing is lost,
+    and the message says what you can do.
     """
 
 
@@ -354,7 +355,7 @@ class StorageCorrupt(StorageError):
 
 
 class StorageForeign(StorageError):
-    """The stored data belongs to another node, cluster or object class, or was not made by geraft."""
+    """The stored data belongs to another node, cluster, app or object class, or was not made by geraft."""
 
 
 class StoreOutdated(StorageForeign):

@@ -40,25 +40,27 @@ _NO_SNAPSHOT = MakeSnapshot.NONE  # looked up once, as each write needs it
 
 
 class SimpleRaftApp(AppBase, ABC):
-    """State machine that saves its whole state as one `bytes` value. The rules of RaftApp for threads, determinism
-    and the class keyword `name` apply."""
+    """State machine that saves its whole state as one `bytes` value. The rules of RaftApp for determinism and the
+    class keyword `name` apply. Reads and writes take turns, so the app needs no lock."""
 
     reads_in_callers: bool = True
     """Whether process_read may run directly in the caller's thread, where a timeout can't interrupt it. Set this
-    attribute to False if process_read is slow or may hang. See RaftApp.reads_in_callers."""
+    attribute to False if process_read is slow or may hang. Reads then run concurrently with writes, so the app must
+    lock shared data itself. See RaftApp.reads_in_callers."""
 
     state_hash_version: int = 1
     """See RaftApp.state_hash_version."""
 
     @abstractmethod
     def process_read(self, request: bytes) -> bytes:
-        """Answer a read without changing the state. Called concurrently with process_write."""
+        """Answer a read without changing the state."""
 
     @abstractmethod
     def process_write(self, request: bytes, entry_index: int) -> bytes | tuple[bytes, MakeSnapshot]:
         """Apply the command and return the reply, or (reply, snapshot request).
 
-        Raise geraft.Refused for a command that can't be applied, before any change of the state.
+        Raise geraft.Refused for a command that can't be applied, before any change of the state. After any other
+        exception, the node rebuilds the state from its snapshot and log, and retries the command.
         """
 
     @abstractmethod
@@ -66,7 +68,7 @@ class SimpleRaftApp(AppBase, ABC):
         """Return the state as bytes. Never called concurrently with process_write.
 
         The result may be empty. A node stores an empty snapshot when it is asked for one, for example by a backup, but
-        not merely because its log has grown.
+        not merely because its log has grown or because it stops.
         """
 
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
