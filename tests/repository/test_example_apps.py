@@ -26,6 +26,7 @@ COMMAND_PREFIXES = {
     "docs/toolkit/state-machine.md:Stock": b"tea ",
     "docs/start/state-machine.md:Counter": b"",
     "examples/lmdb_store/counter.py:Counter": b"",
+    "examples/stock_sites/stock.py:Stock": b"tea ",
 }
 """The apps that take bytes, each with the text before the number of its commands."""
 
