@@ -11,9 +11,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
-from geraft.common.app_base import AppBase, apps_in, is_included_app
+from geraft.common.app_base import AppBase
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
+from geraft.replicated.adapters import Adapter
 from geraft.replicated.whole_commands import WholeCommands
 from geraft.runtime.extension import NodeExtension, OffersExtras, extension_of, is_users_machine
 from geraft.storage.snapshot_repositories import (
@@ -163,7 +164,7 @@ _place_users: dict[object, object] = {}
 """For each place of snapshots, the token of the adapter that has used it last in this process."""
 
 
-class SimpleAdapter(RaftApp, OffersExtras):
+class SimpleAdapter(RaftApp, Adapter, OffersExtras):
     """The RaftApp that runs a SimpleRaftApp. It refuses each snapshot that a restart could lose, which only a user's
     wrapper can cause (docs/internals/hazards.md, rule 44)."""
 
@@ -177,7 +178,7 @@ class SimpleAdapter(RaftApp, OffersExtras):
         self._token: object | None = None  # from the first use of the place on
         self.reads_in_callers = app.reads_in_callers
         self.state_hash_version = app.state_hash_version
-        self.commands: WholeCommands | None = None
+        self.can_fold = overrides_fold(app)
         self._process_read: Callable[[bytes], bytes] = app.process_read
         self._process_write: Callable[[bytes, int], bytes | tuple[bytes, MakeSnapshot]] = app.process_write
         self._time_passed: Callable[[LogTime, int], None] = app.time_passed
@@ -223,7 +224,6 @@ class SimpleAdapter(RaftApp, OffersExtras):
         return self._made
 
     def leave_snapshots_to_wrapper(self) -> None:
-        """Accept any place for snapshots, because a wrapper stores them durably."""
         self._is_stored_by_wrapper = True
 
     def _check_not_shared(self, *, takes: bool) -> None:
@@ -246,7 +246,6 @@ class SimpleAdapter(RaftApp, OffersExtras):
             self._token = _place_users[place] = object()
 
     def check_is_placed(self) -> None:
-        """Raise ConfigError if a restart would lose the snapshots."""
         if not (self._is_placed or self._is_stored_by_wrapper):
             raise ConfigError(
                 f"{type(self.app).__name__} has no durable place for its snapshots: pass keep_beside() on to it, or"
@@ -301,7 +300,7 @@ class SimpleAdapter(RaftApp, OffersExtras):
             self.commands.is_torn = False
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
-        if not overrides_fold(self.app):  # the default would replay the commands without their indexes
+        if not self.can_fold:
             raise NotImplementedError(
                 f"{type(self.app).__name__} has no fold() of its own, so its wrapper must pass copy_snapshot() on"
             )
@@ -335,12 +334,6 @@ class TimedAppAdapter(SimpleAdapter):
 
     def feature_level_raised(self, level: int) -> None:
         self._feature_level_raised(level)
-
-
-def adapters_in(app: object) -> list[SimpleAdapter]:
-    """Return the results of to_raft_app() that the app is, or visibly holds."""
-    held = apps_in(app, opens_containers=not is_included_app(app))
-    return [one for one in held if isinstance(one, SimpleAdapter)]
 
 
 def overrides_fold(app: SimpleRaftApp) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from geraft.core import read_leases, reply_checks
+from geraft.core import read_leases
 from geraft.core.effects import Role
 from geraft.core.messages import Heartbeat, HeartbeatReply
 from geraft.core.progress import ReplicationState
@@ -55,7 +55,6 @@ def is_idle(raft: RaftState) -> bool:
         and raft.snapshots.fetched is None
         and (raft.leadership is None or _is_leader_idle(raft.leadership, raft.settings.leader_priority))
         and (raft.leadership is None or raft.now >= raft.leadership.tally.settled_at_seconds)
-        and (raft.leadership is None or not reply_checks.is_due(raft, raft.leadership))
     )
 
 

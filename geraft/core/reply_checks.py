@@ -108,7 +108,10 @@ def tick(raft: RaftState, leader: Leadership) -> None:
     """Append a check if one is due, at most one per election timeout."""
     tally = leader.reply_tally
     pause_seconds = raft.settings.election_timeout_seconds
-    if raft.now < tally.checked_at_seconds + pause_seconds or leader.transfer is not None or not is_due(raft, leader):
+    if leader.transfer is not None or not is_due(raft, leader):
+        return
+    leader.tally.settled_at_seconds = raft.now + pause_seconds  # a group does not quiesce until then
+    if raft.now < tally.checked_at_seconds + pause_seconds:
         return
     agreed = tally.agreed
     if agreed is not None and _may_quarantine(raft, leader):
@@ -118,6 +121,5 @@ def tick(raft: RaftState, leader: Leadership) -> None:
         tally.full_check_index = index
     tally.is_due = tally.must_restart = False
     tally.checked_at_seconds = raft.now
-    leader.tally.settled_at_seconds = raft.now + pause_seconds
     for id in leader.progress:
         replication.send_entries(raft, leader, id)

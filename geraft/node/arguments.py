@@ -20,9 +20,9 @@ from geraft.names import (
     checked_members,
     split_address,
 )
+from geraft.replicated.adapters import adapters_in
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
-from geraft.simple import adapters_in
 
 if TYPE_CHECKING:
     from geraft.storage.base import RaftStorage

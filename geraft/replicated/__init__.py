@@ -8,6 +8,7 @@ query_time.py        the time since the last entry, for queries of items that ex
 pending_entries.py   the entries that a lease read may pass
 state_hash.py        a hash of the state that is updated with each change
 reply_checksum.py    a checksum of all replies of a user's app
+adapters.py          what a node needs from the adapter of a SimpleRaftApp
 whole_commands.py    keeps the reads of a user's SimpleRaftApp away from half a command
 layered_dict.py      a dict that commands change while a snapshot reads its earlier content
 seeded_dict.py       a dict that no choice of keys makes slow

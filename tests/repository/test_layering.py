@@ -267,7 +267,7 @@ def test_allowed_imports_are_accepted() -> None:
 def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
     """In a patched process gevent's locks lose wake-ups there. geraft.common.logs and geraft.threads have safe ones."""
     patched = re.compile(r"logging\.getLogger|^\s*(?:import|from) (?:threading|queue|subprocess|concurrent)\b", re.M)
-    # An ObjectApp runs with the user's code, in a patched process on the user's hub, so its lock may be gevent's.
+    # A user's code runs on the user's hub in a patched process, so the lock around it may be gevent's.
     never_there = (
         "geraft.common.logs",
         "geraft.threads.per_process",
@@ -275,6 +275,7 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
         "geraft.cli",
         "geraft.testing",
         "geraft.objects.app",
+        "geraft.replicated.whole_commands",
     )
     # These modules import only exceptions from there, for their callers.
     never_there += (

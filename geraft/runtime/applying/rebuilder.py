@@ -9,13 +9,13 @@ from typing import Any
 
 from geraft.app import DiskRaftApp, RaftApp
 from geraft.common.no_ops import do_nothing
+from geraft.replicated.adapters import adapters_in
 from geraft.replicated.applied_time import AppliedTime
 from geraft.runtime.applying.batches import BatchApplier
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.applying.progress import Progress
 from geraft.runtime.applying.read_gate import ReadGate
 from geraft.runtime.applying.retries import Retrier
-from geraft.simple import adapters_in
 from geraft.threads.yield_timer import YieldTimer
 
 POLL_SECONDS = 0.005

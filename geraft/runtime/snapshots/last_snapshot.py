@@ -17,8 +17,8 @@ from geraft.common.time_limits import time_limits
 from geraft.core.compaction import describe_created
 from geraft.core.effects import RecordSnapshot
 from geraft.core.events import SnapshotCreated
+from geraft.replicated.adapters import Adapter
 from geraft.runtime.snapshots.empty_snapshots import check_not_empty
-from geraft.simple import SimpleAdapter
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, run_and_answer
 
@@ -54,7 +54,7 @@ def make_last_snapshot(parts: NodeComponents) -> None:
         if not _wants_snapshot(parts):
             return
         # A RaftApp may have changed a part of its state before it raised. A fold leaves that command out.
-        may_copy = not applier.batches.stuck_index or isinstance(parts.app, SimpleAdapter) or parts.extension.is_object
+        may_copy = not applier.batches.stuck_index or isinstance(parts.app, Adapter) or parts.extension.is_object
         store = (may_copy and parts.app.copy_snapshot(index)) or partial(parts.snapshot_manager.store_fold, index)
         _wait_for_store(parts)  # a fold reads from the store
         if not parts.store_opener.is_open:  # after the time limit, another process may have the directory

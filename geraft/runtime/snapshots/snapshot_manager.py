@@ -20,6 +20,7 @@ from geraft.common.logs import Logger
 from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDamaged
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
+from geraft.replicated.adapters import Adapter
 from geraft.replicated.cluster_state import ClusterState, commands_for_app
 from geraft.runtime.applying.applier import AppliedStateRequest, Applier
 from geraft.runtime.applying.callbacks import SnapshotMaker
@@ -30,7 +31,6 @@ from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
-from geraft.simple import SimpleAdapter, overrides_fold
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.pool import ThreadPool
@@ -214,9 +214,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._begun_at_bytes: dict[int, int] = {}  # its values at the unrecorded snapshots, by index; needs the guard
         self._covered_bytes = 0  # the part of _applied_bytes that the newest snapshot covers
         self._is_folding = False
-        self._cannot_fold = needs_copied_snapshots(app) or (
-            isinstance(app, SimpleAdapter) and not overrides_fold(app.app)
-        )
+        self._cannot_fold = needs_copied_snapshots(app) or (isinstance(app, Adapter) and not app.can_fold)
         self._is_unsupported = False  # whether the app has turned out to make no snapshots
         self._due_bytes = math.inf  # growth that starts the next one
         self.has_oversized_spare = False  # whether the state has shrunk, so that another snapshot frees much space
