@@ -13,13 +13,11 @@ import pytest
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 
 from flask import Flask, request
-from geraft_flask import Geraft, current_geraft, pages, uploads
-from geraft_flask.cache import GeraftCache
+from geraft_flask import Geraft, current_geraft, pages
 from site_machines import FACTORIES, load_machines
 
 import geraft
 from geraft.client.cluster_methods import Session
-from geraft.db.url_nodes import UrlNode
 from geraft.errors import ConfigError, NoLeader, ReadFailed, Refused
 from geraft.testing.ports import free_addresses
 
@@ -177,11 +175,18 @@ def test_visitor_reads_own_writes(shop: Shop, machines: ModuleType, calls: list[
         assert consistency == "stale" and min_index > before
 
 
+def new_cache() -> Any:
+    pytest.importorskip("cachelib", reason="the plugin does not require it")
+    from geraft_flask.cache import GeraftCache
+
+    return GeraftCache()
+
+
 @pytest.mark.parametrize(
     ("setting", "value", "named"),
     [
         ("CACHE_TYPE", "geraft_flask.cache.flask_caching", "CACHE_TYPE"),
-        ("SESSION_CACHELIB", GeraftCache("sessions"), "SESSION_CACHELIB"),
+        ("SESSION_CACHELIB", None, "SESSION_CACHELIB"),
         ("RATELIMIT_STORAGE_URI", "geraft://", "RATELIMIT_STORAGE_URI"),
         ("SQLALCHEMY_DATABASE_URI", "sqlite+geraft://", "the database of SQLAlchemy"),
     ],
@@ -189,6 +194,7 @@ def test_visitor_reads_own_writes(shop: Shop, machines: ModuleType, calls: list[
 def test_setting_that_needs_structures_is_refused_at_the_start(
     shop: Shop, machines: ModuleType, tmp_path: Path, setting: str, value: Any, named: str
 ) -> None:
+    value = value or new_cache()
     with pytest.raises(ConfigError, match=f"{named} needs the class Structures"):
         shop(machines.Stock, **{setting: value})
     app, extension = shop(machines.adapted, **{setting: value})
@@ -199,9 +205,15 @@ def test_setting_that_needs_structures_is_refused_at_the_start(
 
 
 def test_use_of_structures_without_a_setting_writes_nothing(shop: Shop, machines: ModuleType) -> None:
+    pytest.importorskip("apsw", reason="the plugin does not require it")
+    from geraft_flask import uploads
+
+    from geraft.db.url_nodes import UrlNode
+
+    cache = new_cache()
     app, extension = shop(machines.Stock)
     index = extension.object.commit(b"tea 1")
-    for use in (lambda: GeraftCache().set("a", 1), lambda: uploads.save("a", BytesIO(b"a")), UrlNode().get):
+    for use in (lambda: cache.set("a", 1), lambda: uploads.save("a", BytesIO(b"a")), UrlNode().get):
         with app.app_context(), pytest.raises(ConfigError, match="needs the class Structures"):
             use()
     assert extension.object.status().last_log_index == index
