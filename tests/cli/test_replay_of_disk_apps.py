@@ -17,7 +17,7 @@ from geraft.testing.cluster import free_addresses
 closed: list[str] = []
 
 
-class Watched(DatabaseApp):
+class Watched(DatabaseApp, name="DatabaseApp"):
     def close(self) -> None:
         super().close()
         closed.append(self.path)
