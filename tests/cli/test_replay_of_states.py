@@ -19,7 +19,7 @@ from geraft.testing.cluster import free_addresses, wait_until
 pytestmark = pytest.mark.slow
 
 
-class Forgetful(KeyValueApp):
+class Forgetful(KeyValueApp, name="KeyValueApp"):
     """Another version of the app, which ignores entry 30."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
