@@ -175,6 +175,7 @@ class Replica:
         if hasattr(self.app, "leader_first"):
             self.app.leader_first = self
         if not isinstance(self.app, DiskRaftApp):
+            self.app.keep_beside("")
             return 0
         self.app.keep_beside(os.path.join(self._directory, "snapshots"))
         return int(self.app.open().get(POSITION, 0))

@@ -8,7 +8,7 @@ import resource
 import shutil
 import stat
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -52,6 +52,11 @@ class Sum(SimpleRaftApp):
 
     def restore(self, snapshot: bytes | None) -> None:
         self.total = int(snapshot or b"0")
+
+
+class FoldingSum(Sum):
+    def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
+        return super().fold(old_snapshot, requests)
 
 
 class Bucket:
@@ -115,6 +120,7 @@ def test_snapshots_are_for_their_owner_alone(tmp_path: Path) -> None:
 
 def test_a_copy_holds_the_state_of_its_index_and_can_be_installed(repository: SnapshotRepository) -> None:
     app = to_raft_app(Sum(), repository)
+    app.keep_beside("")
     app.process_write(b"5", 1)
     assert app.process_write(b"copy", 2) == (b"copied", MakeSnapshot.COPY)
     store = app.copy_snapshot(2)
@@ -130,7 +136,8 @@ def test_a_copy_holds_the_state_of_its_index_and_can_be_installed(repository: Sn
 
 
 def test_a_fold_is_the_old_snapshot_and_the_commands_since(repository: SnapshotRepository) -> None:
-    app = to_raft_app(Sum(), repository)
+    app = to_raft_app(FoldingSum(), repository)
+    app.keep_beside("")
     app.fold_snapshot(None, [b"1", b"2"], 2)
     app.fold_snapshot(2, [b"10"], 3)
     assert app.process_read(b"") == b"0", "folding must not change the present state"
@@ -143,7 +150,8 @@ def test_snapshots_in_memory_work_beside_an_open_store(tmp_path: Path) -> None:
     storage = SqliteStorage(tmp_path / "log.db")
     storage.open()
     try:
-        app = to_raft_app(Sum(), MemoryRepository())
+        app = to_raft_app(FoldingSum(), MemoryRepository())
+        app.keep_beside("")
         app.process_write(b"copy", 1)
         store = app.copy_snapshot(1)
         assert store is not None

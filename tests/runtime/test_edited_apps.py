@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -12,13 +15,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 from own_apps import Account, Directory, FoldedAccount, Orders, crash
-from runtime_parts import QUICK, wait_until
+from runtime_parts import QUICK, ROOT, wait_until
 
-from geraft import MakeSnapshot, RaftNode, Refused, SqliteStorage, signals
+from geraft import DiskRaftApp, MakeSnapshot, RaftNode, Refused, SqliteStorage, signals
 from geraft.cli import main
 from geraft.common.time_limits import time_limits
 from geraft.core import reply_checks
 from geraft.errors import ClassEdited, GeraftError, OutcomeUnknown
+from geraft.runtime.applying import batches
 from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
 
@@ -294,3 +298,44 @@ def test_rule_53_checks_go_on_after_a_rolling_deploy_of_a_new_version(cluster: C
     leader = cluster.start(n3=Worded(OVERDRAFT))
     write_past(leader)
     wait_until(lambda: cluster.nodes["n3"].status().state_error)
+
+
+def test_rule_53_replay_with_other_replies_commits_nothing_to_the_apps_disk(tmp_path: Path) -> None:
+    class OnDisk(FoldedAccount, DiskRaftApp):
+        """Its disk loses everything at each start."""
+
+        commits: list[int]
+
+        def open(self) -> dict[str, bytes]:
+            self.commits = []
+            return {}
+
+        def commit(self, records: Any, entry_index: int) -> None:
+            self.commits.append(self.cents)
+
+        def close(self) -> None:
+            pass
+
+    directory, edited = Directory(tmp_path), OnDisk(OVERDRAFT)
+    with directory.node(OnDisk()) as node:
+        write_past(node)
+    with pytest.MonkeyPatch.context() as patches, pytest.raises(ClassEdited):
+        patches.setattr(batches, "LOAD_BYTES", 1)
+        directory.node(edited).start().stop()
+    assert not any(edited.commits)
+    with directory.node(OnDisk()) as node:
+        assert (node.read(b""), node.status().snapshot_index) == (b"1000", 0)
+
+
+@pytest.mark.parametrize("page", ["start/script.md", "start/state-machine.md", "data/sql.md"])
+def test_program_of_the_manual_stops_cleanly_at_sigterm(tmp_path: Path, page: str) -> None:
+    (address,) = free_addresses(1)
+    text = (ROOT / "docs" / page).read_text()
+    for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
+        (tmp_path / name).write_text(re.sub(r"MEMBERS = \{.*?\}", f"MEMBERS = {{'n1': {address!r}}}", code, flags=re.S))
+    with subprocess.Popen([sys.executable, "machine.py", "n1"], cwd=tmp_path) as program:
+        try:
+            wait_until(lambda: not CliRunner().invoke(main, ["status", "--seeds", address]).exit_code)
+        finally:
+            program.terminate()
+        assert program.wait(60) == 0
