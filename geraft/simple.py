@@ -9,6 +9,7 @@ import contextlib
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.app_base import AppBase
@@ -185,10 +186,10 @@ class SimpleAdapter(RaftApp, Adapter, OffersExtras):
         self._feature_level_raised: Callable[[int], None] = app.feature_level_raised
         if is_users_machine(app, extension_of(app)):
             commands = self.commands = WholeCommands(takes_turns=app.reads_in_callers)
-            self._process_read = commands.reading(app.process_read)
-            self._process_write = commands.changing(app.process_write)
-            self._time_passed = commands.changing(app.time_passed)
-            self._feature_level_raised = commands.changing(app.feature_level_raised)
+            self._process_read = partial(commands.read, app.process_read)
+            self._process_write = partial(commands.change, app.process_write)
+            self._time_passed = partial(commands.change, app.time_passed)
+            self._feature_level_raised = partial(commands.change, app.feature_level_raised)
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
 

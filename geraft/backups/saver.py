@@ -123,6 +123,10 @@ class Saver:
         self._full_at = datetime.now(UTC)
         self._full_level = 0
         """The feature level of the last full backup. A restore is to need no entry of an earlier level."""
+        self._full_index = 0
+        self._asked_term = 0
+        """The term for whose leader the saver knows _edited_index. A restore is to need no entry up to that index."""
+        self._edited_index = 0
         self._bytes_until_full = FULL_AFTER_BYTES
         self._backoff = Backoff(RETRY_SECONDS_MAX)
         self._full_backoff = Backoff(FULL_RETRY_SECONDS_MAX)
@@ -262,6 +266,9 @@ class Saver:
         self._backoff.reset()
         self._saved_index = last.entry.index
         self._saved_us = last.time.wall_us
+        if self._asked_term != last.entry.term:  # A deploy restarts the leader.
+            self._edited_index = max(self._edited_index, self._client.status().edited_index)
+            self._asked_term = last.entry.term
         self._start_full_if_due(last.at, len(data))
         self._mark()
         return last
@@ -287,6 +294,7 @@ class Saver:
                 self._warn(f"the continuous backup has a gap, and starts from a new full backup: {gap}")
             return None
         self._full_at, self._full_level = time_in(full), pb.SessionTable.FromString(head.sessions).feature_level
+        self._full_index = index_in(full)
         later_runs = sum(run > index_in(full) for run in self._place.runs(claim.history))
         if later_runs >= FULL_AFTER_RUNS and later_runs * RUN_BYTES >= self._place.size_of(full):
             self._bytes_until_full = 0
@@ -356,6 +364,7 @@ class Saver:
         self._bytes_until_full -= size_bytes
         is_due = self._bytes_until_full <= 0 or now - self._full_at >= min(FULL_INTERVAL, self._kept / 2)
         is_due |= self._full_level < FEATURE_LEVEL and self._full_level < self._client.status().feature_level
+        is_due |= self._full_index < self._edited_index
         is_running = self._full_thread is not None and self._full_thread.is_alive()
         if (is_due or self._full_error) and not is_running and self._full_backoff.is_over():
             self._full_thread = Thread(target=self._save_full, name="geraft full backup", daemon=True)
@@ -379,7 +388,7 @@ class Saver:
             self._full_backoff.add_failure()
             return None
         self._say(f"{url}: the state after entry {made.last_index}, {made.size_bytes} bytes")
-        self._full_at = made.written_at
+        self._full_at, self._full_index = made.written_at, made.last_index
         self._bytes_until_full = max(FULL_AFTER_BYTES, made.size_bytes)
         self._full_error = ""
         self._full_backoff.reset()

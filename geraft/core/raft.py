@@ -254,7 +254,7 @@ class Raft(RaftState):
         self.hand_to_app()
 
     def app_code_edited(self, event: AppCodeEdited) -> None:
-        self.app.edited_index = event.index
+        self.app.edited_index, self.app.owes_snapshot = event.index, False
 
     def peer_connected(self, event: PeerConnected) -> None:
         self.peers.connected.add(event.peer)

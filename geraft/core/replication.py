@@ -7,7 +7,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from geraft.core import compaction, leaving, read_leases, roles
-from geraft.core.effects import AlarmCause, LoadEntries, LogTruncated, ProposalAccepted, ProposalRefused, RefusalReason
+from geraft.core.effects import (
+    AlarmCause,
+    CreateSnapshot,
+    LoadEntries,
+    LogTruncated,
+    ProposalAccepted,
+    ProposalRefused,
+    RefusalReason,
+)
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, TermMark, total_bytes
 from geraft.core.messages import (
     AcknowledgedState,
@@ -409,9 +417,13 @@ def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
     have been wrong long before that was detected.
     """
     progress = leader.progress[id]
-    if raft.app.diverged:
+    is_owed = raft.app.owes_snapshot and (raft.snapshot is None or raft.snapshot.index < raft.app.edited_index)
+    if raft.app.diverged or is_owed:
         progress.probe_from(progress.next_index)
         progress.moved_at_seconds = raft.now
+        if not raft.app.diverged and raft.now >= leader.next_snapshot_at_seconds:
+            leader.next_snapshot_at_seconds = raft.now + raft.settings.election_timeout_seconds
+            raft.emit(CreateSnapshot())
         return
     snapshot = progress.offered
     if snapshot is None or snapshot.index < raft.sendable_after:

@@ -235,9 +235,11 @@ class RaftState:
         snapshot.
 
         This is the base of the log, unless the app's code may have been edited. Entries from before the edit are not
-        sent if a snapshot has them, because the edited code could compute results that differ from the results that
-        callers have received.
+        sent if a snapshot has them or is going to, because the edited code could compute results that differ from the
+        results that callers have received.
         """
+        if self.app.owes_snapshot and not self.app.diverged:
+            return max(self.log.base.index, self.app.edited_index)
         if self.app.edited_index and not self.app.diverged and (snapshot := self.snapshot) is not None:
             return max(self.log.base.index, min(self.app.edited_index, snapshot.index))
         return self.log.base.index

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from geraft.common.platform import monotonic
-from geraft.common.read_deadline import TimedLock, start_deadline
+from geraft.common.read_deadline import TimedLock
 from geraft.common.time_limits import time_limits
 from geraft.errors import ReadTimeout, Refused
 
@@ -25,39 +25,36 @@ class WholeCommands:
     is_torn: whether the last change has failed, and may have left a part of its work.
     """
 
-    def __init__(self, *, takes_turns: bool) -> None:
+    def __init__(self, takes_turns: bool) -> None:
         lock = threading.RLock()  # gevent's, if the process is patched
+        self._takes_turns = takes_turns
         self._lock: AbstractContextManager[Any] = lock if takes_turns else nullcontext()
         self.is_locked = lock.locked
         self.is_torn = False
 
-    def changing[*Arguments, Result](self, change: Callable[[*Arguments], Result]) -> Callable[[*Arguments], Result]:
-        """Return a function that calls this method of the app, which changes the state."""
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The process role "spawn" sends an unused app to the node process."""
+        return WholeCommands, (self._takes_turns,)
 
-        def guarded(*arguments: *Arguments) -> Result:
-            with self._lock:
-                try:
-                    result = change(*arguments)
-                except BaseException as error:
-                    self.is_torn = not isinstance(error, Refused)
-                    raise
-                self.is_torn = False
-                return result
+    def change(self, method: Callable[..., Any], *arguments: object) -> Any:
+        """Call a method of the app that changes the state."""
+        with self._lock:
+            try:
+                result = method(*arguments)
+            except BaseException as error:
+                self.is_torn = not isinstance(error, Refused)
+                raise
+            self.is_torn = False
+            return result
 
-        return guarded
-
-    def reading(self, read: Callable[[bytes], bytes]) -> Callable[[bytes], bytes]:
-        """Return a function that calls the app's process_read. It raises StateTorn and ReadTimeout."""
-
-        def guarded(request: bytes) -> bytes:
-            lock = self._lock
-            if self.is_locked():
-                lock = TimedLock(lock, start_deadline.get() or monotonic() + time_limits.call_seconds)
-            with lock:
-                self.check()
-                return read(request)
-
-        return guarded
+    def read(self, process_read: Callable[[bytes], bytes], request: bytes) -> bytes:
+        """Call the app's process_read. Raises StateTorn and ReadTimeout."""
+        lock = self._lock
+        if self.is_locked():  # a client leaves this member earlier if a command hangs (client/stuck_members.py)
+            lock = TimedLock(lock, monotonic() + time_limits.call_seconds)
+        with lock:
+            self.check()
+            return process_read(request)
 
     def check(self) -> None:
         """Raise StateTorn unless the state is whole."""

@@ -11,7 +11,7 @@ import pytest
 from cli_processes import assert_one_line, ready_line, run_here, serving
 
 import geraft
-from geraft import MemoryStorage, RaftNode, SimpleRaftApp
+from geraft import Config, MemoryStorage, RaftNode, SimpleRaftApp
 from geraft.doctor import faults
 from geraft.kv import KeyValueApp, put
 from geraft.structures import Structures
@@ -83,10 +83,11 @@ def test_rule_46_check_fails_only_if_declared_names_differ(
     third: type[SimpleRaftApp], shown: str, is_fault: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(faults, "CONFIRM_SECONDS", 0.0)
+    without_names = Config(feature_level_max=7)
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     with ExitStack() as stack:
         nodes = [
-            stack.enter_context(RaftNode(app(), MemoryStorage(), id=id, bootstrap=members))
+            stack.enter_context(RaftNode(app(), MemoryStorage(), id=id, bootstrap=members, config=without_names))
             for id, app in zip(members, (Red, Red, third), strict=True)
         ]
         wait_until("all are ready", lambda: not any(node.status().not_ready_reason for node in nodes))

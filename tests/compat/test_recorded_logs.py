@@ -42,6 +42,8 @@ record.evaluate_input()
 RULE_NAMES = [name for name in vars(RULES[-1]) if name != "level"]
 UNSEEN_RULES = {
     "reference_snapshots": "it decides how a node stores a snapshot, and changes no answer, hash or state",
+    "named_app": "no entry below level 8 has a name",
+    "summed_replies": "it adds a checksum for the apps of users, and changes no answer, hash or state",
 }
 """The rules that no replay can show, each with the reason."""
 

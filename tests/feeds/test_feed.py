@@ -67,6 +67,7 @@ def test_feed_continues_at_the_position_of_its_consumer(tmp_path: Path) -> None:
         with node.feed("index") as feed:
             assert [item.command for item in taken(feed, 3)] == words(3, 3)
             feed.acknowledge()
+        node._runtime.parts.extension.is_editable = False  # no snapshot at the stop, as after a crash
     with single(SqliteStorage(path), address=address) as node:
         with node.feed("index") as feed:
             items = taken(feed, 4)

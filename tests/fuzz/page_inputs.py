@@ -26,6 +26,7 @@ def page_commands() -> list[bytes]:
 @contextmanager
 def _app_with_a_writer() -> Iterator[Any]:
     app: Any = to_raft_app(ObjectApp(Structures))
+    app.keep_beside("")
     try:
         app.install_snapshot(None)
         app.feature_level_raised(FEATURE_LEVEL)

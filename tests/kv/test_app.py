@@ -261,6 +261,7 @@ def test_subclass_can_extend_the_snapshot() -> None:
     app = Counting()
     app.process_write(put("a", b"1"), 1)
     adapted = to_raft_app(app)
+    adapted.keep_beside("")
     store = adapted.copy_snapshot(1)
     assert store is not None
     store()

@@ -123,6 +123,9 @@ def test_rule_41_log_of_another_app_is_refused(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     with machine.open(geraft.sql.Database) as database:
         database.execute("CREATE TABLE notes (text)")
+    assert "name='DatabaseApp'" in advice_of(machine, Structures)
+    for record in tmp_path.rglob("log.db.app"):  # as in a directory of 0.7.0
+        record.unlink()
     assert advice_of(machine, Structures) == "pass that app"
 
 

@@ -243,9 +243,7 @@ def test_fallback_keeps_the_damaged_files_and_survives_a_kill_at_each_root(copy:
 
 def test_damaged_snapshot_stays_until_a_newer_one_is_readable() -> None:
     forgotten: list[int] = []
-    catalogue = SnapshotCatalogue(
-        Mock(), NodeExtension(), Mock(keeps_log=False), forget=forgotten.append, found_damaged=Mock(), failed=Mock()
-    )
+    catalogue = SnapshotCatalogue(Mock(), NodeExtension(), forget=forgotten.append, found_damaged=Mock(), failed=Mock())
     for index in (10, 20, 30):
         catalogue.recorded(Mock(index=index))
     catalogue.damaged[30] = "a page is missing"

@@ -53,7 +53,7 @@ def named_so(start: str) -> set[str]:
 def test_every_rule_of_safety_stands_in_the_hazards_with_tests_that_exist() -> None:
     page = (DOCS / "internals/hazards.md").read_text()
     rules = re.findall(r"^\| (\d+) \|.*\| ([^|]+) \|$", page, re.MULTILINE)
-    assert [int(number) for number, _ in rules] == list(range(1, 53))
+    assert [int(number) for number, _ in rules] == list(range(1, 56))
     numbered = {int(name.split("_")[2]) for name in named_so(r"test_rule_\d")}
     assert numbered <= {int(number) for number, _ in rules}
     for number, tests in rules:

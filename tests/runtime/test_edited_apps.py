@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -225,7 +226,7 @@ class Cluster:
         self.members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
         self.nodes: dict[str, RaftNode] = {}
 
-    def start(self, **apps: Account) -> RaftNode:
+    def start(self, **apps: Any) -> RaftNode:
         """Start or restart these nodes, and return the leader."""
         for id, app in apps.items():
             if id in self.nodes:
@@ -316,6 +317,9 @@ def test_rule_53_replay_with_other_replies_commits_nothing_to_the_apps_disk(tmp_
         def close(self) -> None:
             pass
 
+        def copy_snapshot(self, snapshot_index: int) -> None:
+            raise AssertionError("an app with its own disk needs no snapshot at a stop")
+
     directory, edited = Directory(tmp_path), OnDisk(OVERDRAFT)
     with directory.node(OnDisk()) as node:
         write_past(node)
@@ -339,3 +343,65 @@ def test_program_of_the_manual_stops_cleanly_at_sigterm(tmp_path: Path, page: st
         finally:
             program.terminate()
         assert program.wait(60) == 0
+
+
+class StoredAccount(FoldedAccount, DiskRaftApp):
+    """disk: stands for the app's own files."""
+
+    def __init__(self, disk: dict[str, Any], limit: int = 0) -> None:
+        super().__init__(limit)
+        self.disk = disk
+
+    def open(self) -> dict[str, bytes]:
+        self.cents = self.disk.get("cents", 0)
+        return dict(self.disk.get("records", {}))
+
+    def commit(self, records: Any, entry_index: int) -> None:
+        kept = {name: value for name, value in (self.disk.get("records", {}) | records).items() if value is not None}
+        self.disk.update(cents=self.cents, records=kept)
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        self.disk.clear()
+        super().install_snapshot(snapshot_index)
+
+    def close(self) -> None:
+        pass
+
+
+class CopiedStoredAccount(StoredAccount):
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+        return partial(self.files.save, snapshot_index, [b"%d" % self.cents])
+
+
+class UnsavedStoredAccount(StoredAccount):
+    def fold_snapshot(self, *_: Any) -> None:
+        raise NotImplementedError
+
+
+@pytest.mark.parametrize(
+    ("make", "limit"),
+    [
+        (lambda _, limit: Account(limit), OVERDRAFT),
+        (StoredAccount, OVERDRAFT),
+        (CopiedStoredAccount, OVERDRAFT),
+        (UnsavedStoredAccount, 0),
+    ],
+    ids=["simple", "on disk, folded", "on disk, copied", "without snapshots"],
+)
+def test_rule_54_absent_member_gets_no_entries_from_before_the_deploy(
+    cluster: Cluster, make: Callable[..., Any], limit: int
+) -> None:
+    disks: dict[str, dict[str, Any]] = {id: {} for id in cluster.members}
+    leader = cluster.start(**{id: make(disks[id], 0) for id in disks})
+    leader.apply(b"0")
+    with leader.feed("behind") as feed:
+        next(iter(feed))
+        feed.acknowledge()
+    wait_until_idle(*cluster.nodes.values())
+    cluster.nodes["n3"].stop()
+    write_past(leader)
+    wait_until_idle(leader, cluster.nodes["n2"])
+    for node in cluster.nodes.values():
+        node.stop()
+    cluster.start(**{id: make(disks[id], limit) for id in disks})
+    assert cluster.nodes["n3"].read(b"") == b"1000"

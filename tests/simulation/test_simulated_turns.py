@@ -31,7 +31,7 @@ SITUATIONS = (
 )
 
 
-@pytest.mark.parametrize("seeds", [(0, 2), pytest.param(range(1000), marks=LONG)])
+@pytest.mark.parametrize("seeds", [(0, 2, 13), pytest.param(range(1000), marks=LONG)])
 def test_rule_20_every_acknowledged_answer_stays_true_under_faults(seeds: Sequence[int]) -> None:
     counts = run_seeds("faults", seeds)
     assert [situation for situation in SITUATIONS if not counts[situation]] == []

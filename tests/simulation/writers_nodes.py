@@ -114,6 +114,9 @@ class MemoryDatabases(DatabasesApp):
         super().__init__(store, repository, DatabasesExtension)
         self._world, self._files, self._databases = world, store, store.databases
 
+    def keep_beside(self, path: str) -> None:
+        TimedAppAdapter.keep_beside(self, path)
+
     def open_files(self, *arguments: Any) -> None:
         pass
 

@@ -142,7 +142,13 @@ def test_direct_read_is_traced(node: OpenedNode, monkeypatch: pytest.MonkeyPatch
     assert (read(node), kinds) == (DIRECT, ["read"])
 
 
-def test_second_caller_uses_the_stream_meanwhile(app: Probe, node: OpenedNode) -> None:
+@pytest.fixture
+def concurrent_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the reads of a SimpleRaftApp overlap, as those of a RaftApp do."""
+    monkeypatch.setattr("geraft.simple.is_users_machine", lambda *_: False)
+
+
+def test_second_caller_uses_the_stream_meanwhile(concurrent_reads: None, app: Probe, node: OpenedNode) -> None:
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(read, node, b"hold")
         assert app.is_held.wait(LIMIT_SECONDS)

@@ -28,6 +28,7 @@ class AppHandOver:
         "handed_index",
         "installed_index",
         "last_wrong_index",
+        "owes_snapshot",
         "pending",
         "pending_bytes",
         "wants_replacement",
@@ -40,6 +41,7 @@ class AppHandOver:
         self.pending_bytes = 0  # the sum of the bytes in `pending`
         self.installed_index = 0  # index of the snapshot that was installed last
         self.edited_index = edited_index
+        self.owes_snapshot = False  # whether the app is to make a snapshot for a follower that lacks edited_index
         self.diverged = on_probation  # the app's state is not trusted, so nothing is served from it
         self.halted = False  # the state is known to be wrong, so the app receives no entries; implies `diverged`
         self.last_wrong_index = 0  # a state that replaces the wrong one must be of a later entry

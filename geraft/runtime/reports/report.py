@@ -260,6 +260,7 @@ class StatusReporter:
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
             app=parts.app_check.class_name,
+            edited_index=raft.app.edited_index if parts.applier.replies is not None else 0,
             declared_name=parts.app_check.declared_name,
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,

@@ -273,6 +273,9 @@ class NodeStatus:
     is_blocking_reads: bool = False
     """Whether the app has stalled on an entry, and all running queries began after that. A client then repeats its read
     on another member. Always false for geraft's own apps, which return such reads."""
+    edited_index: int = 0
+    """The last entry in the state with which a state machine of yours has started on this node. Earlier code may have
+    applied the entries up to it. Always 0 for geraft's own apps and for replicated objects."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

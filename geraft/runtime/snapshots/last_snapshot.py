@@ -38,10 +38,17 @@ def do_last_work(parts: NodeComponents) -> None:
 
 def _wants_snapshot(parts: NodeComponents) -> bool:
     """Return whether the next start would run the app's code on old entries. On the applier's thread."""
-    if not parts.store_opener.is_open or isinstance(parts.app, DiskRaftApp) or not parts.extension.before_stop():
+    # Such an app starts from its own disk. Without copy_snapshot, a later fold would run the old entries.
+    needs_none = isinstance(parts.app, DiskRaftApp) and type(parts.app).copy_snapshot is not DiskRaftApp.copy_snapshot
+    if not parts.store_opener.is_open or needs_none or not parts.extension.before_stop():
         return False
     has_commands = parts.applier.batches.last_command_index > parts.snapshot_manager.newest_index
-    return has_commands or parts.extension.is_object or needs_copied_snapshots(parts.app)
+    return (
+        has_commands
+        or isinstance(parts.app, DiskRaftApp)
+        or parts.extension.is_object
+        or needs_copied_snapshots(parts.app)
+    )
 
 
 def make_last_snapshot(parts: NodeComponents) -> None:

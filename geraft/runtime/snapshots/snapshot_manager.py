@@ -17,6 +17,7 @@ from gevent.event import Event
 from geraft import signals
 from geraft.app import RaftApp, needs_copied_snapshots
 from geraft.common.logs import Logger
+from geraft.common.no_ops import do_nothing
 from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDamaged
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
@@ -170,6 +171,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     Any thread may call it.
 
     catalogue: the SnapshotCatalogue that tracks the existing snapshots.
+    on_failed: a callback for each snapshot that could not be made.
     """
 
     def __init__(
@@ -201,6 +203,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             found_damaged=self._found_damaged,
             failed=self._report_failure,
         )
+        self.on_failed: Callable[[], None] = do_nothing
         self.reading = self.catalogue.reading
         self.recover = self.catalogue.recover
         self.keep = self.catalogue.keep
@@ -349,6 +352,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
         If the app does not support snapshots, that counts as an error only if a snapshot was explicitly requested.
         """
+        self.on_failed()
         self._failures = min(self._failures + 1, FAILURES_MAX)
         self._copied_at_bytes = -math.inf, -math.inf
         self._set_due()

@@ -822,10 +822,10 @@ def read_caches(directory: Path, held: Held) -> Held:
 # A node that has run with the setting `learner` -----------------------------------------------------------------------
 
 
-def _sqlite_node(directory: Path, id: str, **options: Any) -> RaftNode:
+def _sqlite_node(directory: Path, id: str, kind: type[KeyValueApp] = KeyValueApp, **options: Any) -> RaftNode:
     (directory / id).mkdir(exist_ok=True)
     storage = SqliteStorage(str(directory / id / "log.db"))
-    return RaftNode(to_raft_app(KeyValueApp()), storage, id=id, config=Config(trailing_entries=1), **options)
+    return RaftNode(to_raft_app(kind()), storage, id=id, config=Config(trailing_entries=1), **options)
 
 
 def write_learner(directory: Path) -> Held:
@@ -1323,7 +1323,10 @@ def read_quarantine(directory: Path, held: Held) -> Held:
     on_probation = []
     for ids in (["n3"], ["n1", "n2"]):
         with ExitStack() as stack:
-            nodes = [stack.enter_context(_sqlite_node(directory, id, listen=dial[VOTERS[id]], dial=dial)) for id in ids]
+            kind = WrongApp if ids == ["n3"] else KeyValueApp
+            nodes = [
+                stack.enter_context(_sqlite_node(directory, id, kind, listen=dial[VOTERS[id]], dial=dial)) for id in ids
+            ]
             on_probation += [id for id, node in zip(ids, nodes, strict=True) if node.status().state_error]
             if len(nodes) > 1:
                 nodes[0].wait_for_leader(TIMEOUT_SECONDS)
