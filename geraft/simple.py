@@ -187,9 +187,9 @@ class SimpleAdapter(RaftApp, Adapter, OffersExtras):
         if is_users_machine(app, extension_of(app)):
             commands = self.commands = WholeCommands(takes_turns=app.reads_in_callers)
             self._process_read = partial(commands.read, app.process_read)
-            self._process_write = partial(commands.change, app.process_write)
+            self.process_write = partial(commands.change, app.process_write)  # type: ignore[method-assign,assignment]
             self._time_passed = partial(commands.change, app.time_passed)
-            self._feature_level_raised = partial(commands.change, app.feature_level_raised)
+            self._feature_level_raised = partial(commands.change, _pass_level, app)
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
 
@@ -340,6 +340,10 @@ class TimedAppAdapter(SimpleAdapter):
 def overrides_fold(app: SimpleRaftApp) -> bool:
     """Whether the app overrides fold."""
     return getattr(app.fold, "__func__", None) is not SimpleRaftApp.fold
+
+
+def _pass_level(app: SimpleRaftApp, level: int) -> None:
+    app.feature_level_raised(level)
 
 
 def _is_default_repository(repository: SnapshotRepository, path: str) -> bool:

@@ -13,7 +13,8 @@ from geraft.replicated.encoding import decode_state_hash, encode_state_hash
 
 _ORIGIN = Struct(">IQ")
 _HASH = Struct(">III")
-_NO_REPLY = b"\xff\x00refused"
+NO_REPLY = b"\xff\x00refused"
+"""Stands for each error, so that an edit may reword a refusal."""
 
 
 @dataclass(slots=True)
@@ -21,6 +22,7 @@ class ReplyChecksum:
     """The checksum of the replies to all commands after the entry at since_index.
 
     version: the state_hash_version of the app that has given these replies.
+    value: the CRC-32 of the last reply, which starts with the earlier value plus one. BatchApplier updates it.
     checked: the hashes at the last checks of replies.
     """
 
@@ -28,10 +30,6 @@ class ReplyChecksum:
     since_index: int
     value: int = 0
     checked: tuple[StateHash, ...] = ()
-
-    def add(self, reply: object) -> None:
-        """Add the reply to a command. All errors count as the same reply, so an edit may reword a refusal."""
-        self.value = crc32(reply if type(reply) is bytes else _NO_REPLY, (self.value + 1) & 0xFFFFFFFF)
 
     @property
     def hash(self) -> bytes:

@@ -8,10 +8,13 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from geraft.app import MakeSnapshot
 from geraft.common.platform import monotonic
 from geraft.common.read_deadline import TimedLock
 from geraft.common.time_limits import time_limits
 from geraft.errors import ReadTimeout, Refused
+
+_NO_SNAPSHOT = MakeSnapshot.NONE
 
 
 class StateTorn(ReadTimeout):
@@ -36,16 +39,17 @@ class WholeCommands:
         """The process role "spawn" sends an unused app to the node process."""
         return WholeCommands, (self._takes_turns,)
 
-    def change(self, method: Callable[..., Any], *arguments: object) -> Any:
-        """Call a method of the app that changes the state."""
+    def change(self, method: Callable[[Any, int], Any], argument: object, index: int) -> Any:
+        """Call a method of the app that changes the state, and return its result with a snapshot request. This runs for
+        every write, so it must stay short."""
         with self._lock:
             try:
-                result = method(*arguments)
+                result = method(argument, index)
             except BaseException as error:
                 self.is_torn = not isinstance(error, Refused)
                 raise
             self.is_torn = False
-            return result
+            return result if isinstance(result, tuple) else (result, _NO_SNAPSHOT)
 
     def read(self, process_read: Callable[[bytes], bytes], request: bytes) -> bytes:
         """Call the app's process_read. Raises StateTorn and ReadTimeout."""

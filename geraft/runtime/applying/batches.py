@@ -6,12 +6,15 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+from zlib_ng.zlib_ng import crc32
+
 from geraft.app import MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
 from geraft.core.entries import COMMAND_KINDS, EntryBatch, EntryKind
 from geraft.errors import AnswerLost, GeraftError, Refused, StorageCorrupt
 from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand
+from geraft.replicated.reply_checksum import NO_REPLY
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.runtime.applying.costly_entries import CostlyEntries
@@ -34,6 +37,8 @@ LOAD_BYTES = 4 * 1024 * 1024
 INITIAL_LEVEL = 1
 """The feature level whose rules an app follows until its feature_level_raised() is called. Level 0 has the same
 rules."""
+
+_NO_SNAPSHOT = MakeSnapshot.NONE  # looked up once, as each write needs it
 
 
 class LogReplaced(Exception):
@@ -161,14 +166,13 @@ class BatchApplier:
             self._apply_other(batch, replies)
 
     def _apply_commands(self, batch: EntryBatch, replies: list[Any] | None, yield_timer: YieldTimer) -> None:
-        process = yield_timer.yielding(self._process if self.cluster_state.replies is None else self._process_summed)
+        process = yield_timer.yielding(self._process)
         index = batch.first_index
-        no_snapshot = MakeSnapshot.NONE  # looked up once for the whole batch
         commands = iter(batch.commands)
         self._progress.follow(batch.last_index, commands)
         for command in commands:
             reply, snapshot_request = process(command, index)
-            if snapshot_request is not no_snapshot:
+            if snapshot_request is not _NO_SNAPSHOT:
                 self._on_snapshot_request(snapshot_request, index)
             if replies is not None:
                 replies.append(reply)
@@ -177,7 +181,7 @@ class BatchApplier:
     def _apply_sessions(self, batch: EntryBatch, replies: list[Any] | None, yield_timer: YieldTimer) -> None:
         """Apply a batch of session commands. Each write is passed to the app only once."""
         snapshot_request = MakeSnapshot.NONE
-        process = yield_timer.yielding(self._process if self.cluster_state.replies is None else self._process_summed)
+        process = yield_timer.yielding(self._process)
 
         def write(command: bytes, index: int) -> bytes | GeraftError:
             nonlocal snapshot_request
@@ -225,12 +229,6 @@ class BatchApplier:
         if replies is not None:
             replies.extend(batch.commands)
 
-    def _process_summed(self, command: bytes, index: int) -> tuple[bytes | GeraftError, MakeSnapshot]:
-        answer = self._process(command, index)
-        assert self.cluster_state.replies is not None
-        self.cluster_state.replies.add(answer[0])
-        return answer
-
     def _process(self, command: bytes, index: int) -> tuple[bytes | GeraftError, MakeSnapshot]:
         """Pass a command to the app's process_write. Retry only after exceptions that process_write itself raises.
 
@@ -248,23 +246,33 @@ class BatchApplier:
                 raise
             answer = self._process_again(command, index, error)
         self.command_index = 0
+        if type(answer) is bytes:
+            answer = answer, _NO_SNAPSHOT
+        elif not (
+            type(answer) is tuple and len(answer) == 2 and type(answer[0]) is bytes and type(answer[1]) is MakeSnapshot
+        ):
+            answer = self._convert(answer, index)
+        if (checksum := self.cluster_state.replies) is not None:
+            reply = answer[0]
+            checksum.value = crc32(reply if type(reply) is bytes else NO_REPLY, (checksum.value + 1) & 0xFFFFFFFF)
+        return answer  # type: ignore[no-any-return]
+
+    def _convert(self, answer: Any, index: int) -> tuple[bytes | GeraftError, MakeSnapshot]:
+        """Return the reply or the error for the caller, if the app has refused or has returned no plain bytes."""
+        self.some_failed = True
         if type(answer) is tuple and len(answer) == 2 and isinstance(answer[1], MakeSnapshot):
             reply = answer[0]
-            if type(reply) is bytes:
-                return answer
-            self.some_failed = True
             if isinstance(reply, Refused):
                 return answer
             if isinstance(reply, bytes | bytearray | memoryview):
                 return bytes(reply), answer[1]
             given = type(reply).__name__
         elif isinstance(answer, bytes | bytearray | memoryview):
-            return bytes(answer), MakeSnapshot.NONE
+            return bytes(answer), _NO_SNAPSHOT
         else:
-            self.some_failed = True
             given = repr(answer)[:100]
         message = f"entry {index} is applied, but its answer is lost: process_write must give bytes, not {given}"
-        return AnswerLost(message), MakeSnapshot.NONE
+        return AnswerLost(message), _NO_SNAPSHOT
 
     def _process_again(self, command: bytes, index: int, error: BaseException) -> Any:
         """Handle a command for which process_write has raised an exception.
