@@ -187,7 +187,7 @@ class SimpleAdapter(RaftApp, Adapter, OffersExtras):
         if is_users_machine(app, extension_of(app)):
             commands = self.commands = WholeCommands(takes_turns=app.reads_in_callers)
             self._process_read = partial(commands.read, app.process_read)
-            self.process_write = partial(commands.change, app.process_write)  # type: ignore[method-assign,assignment]
+            self.process_write = partial(commands.change, app.process_write)  # type: ignore[method-assign]
             self._time_passed = partial(commands.change, app.time_passed)
             self._feature_level_raised = partial(commands.change, _pass_level, app)
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
