@@ -184,7 +184,7 @@ class SimpleAdapter(RaftApp, Adapter, OffersExtras):
         self._process_write: Callable[[bytes, int], bytes | tuple[bytes, MakeSnapshot]] = app.process_write
         self._time_passed: Callable[[LogTime, int], None] = app.time_passed
         self._feature_level_raised: Callable[[int], None] = app.feature_level_raised
-        if is_users_machine(app, extension_of(app)):
+        if type(self).process_write is SimpleAdapter.process_write and is_users_machine(app, extension_of(app)):
             commands = self.commands = WholeCommands(takes_turns=app.reads_in_callers)
             self._process_read = partial(commands.read, app.process_read)
             self.process_write = partial(commands.change, app.process_write)  # type: ignore[method-assign]

@@ -89,6 +89,7 @@ class RaftState:
     applied_index: the last entry that the app has applied, if its state is newer than the last snapshot. Otherwise the
     app has the state of that snapshot.
     edited_index: as in AppCodeEdited; 0 if no earlier code of the app has applied entries.
+    owes_snapshot: whether the app is to make a snapshot for a follower that lacks that entry.
     on_probation: whether the app's state was in quarantine before this start.
     check_mode: whether the app can hash its state, and what follows if the hashes differ.
     retention: the part of the log that feeds need; None if there are no feeds.
@@ -113,6 +114,7 @@ class RaftState:
         history: History | None = None,
         applied_index: int = 0,
         edited_index: int = 0,
+        owes_snapshot: bool = False,
         on_probation: bool = False,
         check_mode: StateCheckMode = StateCheckMode.NONE,
         retention: LogRetentionChanged | None = None,
@@ -145,6 +147,7 @@ class RaftState:
         self.commit_index = applied
         self.last_applied = applied
         self.app = AppHandOver(applied_index=applied, edited_index=edited_index, on_probation=on_probation)
+        self.app.owes_snapshot = owes_snapshot
         self.checks = OwnStateChecks(check_mode, resumed_index=log.last_entry.index if ballot.term else 0)
         self.snapshots = HeldSnapshots(snapshots)
         self.cut = LogCut(log.base.index)

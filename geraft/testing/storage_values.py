@@ -113,7 +113,7 @@ def sample_batches(term: int, first_index: int) -> list[EntryBatch]:
     add(EntryKind.NOOP, b"", check=StateCheck())
     add(EntryKind.NOOP, b"", check=StateCheck(full=True, agreed=StateHash(first_index + 2, b"\0\xfffirst hash")))
     agreed = StateHash(first_index + 3, b"\0\xffsecond hash", full=True, schemas=b"\0\xffschema")
-    add(EntryKind.NOOP, b"", check=StateCheck(agreed=agreed))
+    add(EntryKind.NOOP, b"", check=StateCheck(agreed=agreed, of_replies=True))
     add(EntryKind.LEVEL, encode_level(2))
     add(EntryKind.COMMAND, b"small", bytes(LARGE_BYTES))
     add(EntryKind.VERDICT, encode_verdict(EntryVerdict(batches[-1].last_index, accepted=True)))

@@ -53,7 +53,7 @@ MUTATIONS = (
         "founding.py",
         " if answer.cluster_id == own.list_id}",
         "}",
-        ("test_rule_21_founding_needs_every_listed_server_with_a_secret_and_else_a_majority",),
+        ("test_rule_21_founding_needs_every_listed_server",),
     ),
     Mutation(
         "a founding records no store ids",

@@ -143,7 +143,7 @@ MUTATIONS = (
     Mutation(
         "a diverged leader offers snapshots",
         "replication.py",
-        "    if raft.app.diverged:\n        progress.probe_from",
+        "    if raft.app.diverged or is_owed:\n        progress.probe_from",
         "    if False:\n        progress.probe_from",
         ("test_rule_17_diverged_leader_offers_no_snapshot",),
     ),

@@ -67,12 +67,11 @@ def test_feed_continues_at_the_position_of_its_consumer(tmp_path: Path) -> None:
         with node.feed("index") as feed:
             assert [item.command for item in taken(feed, 3)] == words(3, 3)
             feed.acknowledge()
-        node._runtime.parts.extension.is_editable = False  # no snapshot at the stop, as after a crash
     with single(SqliteStorage(path), address=address) as node:
         with node.feed("index") as feed:
             items = taken(feed, 4)
             assert [item.command for item in items] == words(4, 6)
-            assert [item.result for item in items] == [word.upper() for word in words(4, 6)], "they were applied again"
+            assert [item.result for item in items] == [None] * 4, "a snapshot has taken their place"
         (status,) = node.status().feeds
         assert (status.name, status.node_id) == ("index", "n1") and status.index >= items[2].index
         with node.feed("index", after=items[0].index) as feed:

@@ -118,7 +118,7 @@ def test_node_on_lmdb_restarts_from_its_snapshot_and_log(start: Start, tmp_path:
     make_storage = runpy.run_path(str(folder / "lmdb_storage.py"))["LmdbStorage"]
     with closing(make_storage(folder / "data" / "log.lmdb")) as storage:
         state = storage.open()
-    assert 0 < state.base.index <= state.snapshots[-1].index < state.last_entry.index
+    assert 0 < state.base.index < state.snapshots[-1].index <= state.last_entry.index  # the stop has made the last one
 
 
 def test_notes_of_the_flask_site_are_read_by_all_workers(start: Start) -> None:
