@@ -29,13 +29,15 @@ from geraft.cli.saved_log import SavedLog, SegmentMismatch
 from geraft.cli.times import local_time
 from geraft.cli.two_histories import describe_choices
 from geraft.common.urls import without_secrets
-from geraft.core.entries import EntryBatch, EntryId
+from geraft.core.entries import EntryBatch, EntryId, StateHash
+from geraft.core.log import Log
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.encoding import decode_snapshot, time_in_session_table
+from geraft.replicated.encoding import decode_snapshot, encode_batch, time_in_session_table
 from geraft.storage.base import Identity, RaftStorage, StoredState
 from geraft.storage.node_files import find_snapshots
+from geraft.storage.reply_record import ReplyRecord
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 
@@ -50,6 +52,7 @@ class Moment(NamedTuple):
     begin, chunks: the record and the bytes of a snapshot; None and no bytes if the log begins with the empty state.
     log: a store with the entries after that snapshot; None if only the snapshot is known.
     is_end: whether no later entry is known.
+    replies: the newest checksum that the app's replies had in their first run; None if none is known.
     """
 
     cluster_id: str
@@ -59,6 +62,7 @@ class Moment(NamedTuple):
     last_entry: EntryId
     at: datetime
     is_end: bool = True
+    replies: StateHash | None = None
 
     def member_ids(self) -> list[str]:
         """Return the members of the cluster at this moment. Reads the log up to it."""
@@ -78,9 +82,8 @@ class Moment(NamedTuple):
         return f"{reached}, which lasted until {local_time(wanted)}"
 
 
-def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None:
-    """Return the id of the last entry written no later than until_us (Unix time in microseconds); None if there is
-    none.
+def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryBatch | None:
+    """Return the last batch written no later than until_us (Unix time in microseconds); None if there is none.
 
     Entry times can decrease: this happens when a majority of the clocks was ahead and is corrected. An entry after such
     a correction is judged by its own time, even if entries before it have times later than until_us.
@@ -90,7 +93,7 @@ def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None
         if batch.time.wall_us > until_us:
             is_later = True
         elif not is_later or batch.time.wall_us >= wall_us:
-            last, wall_us, is_later = batch.last_entry, batch.time.wall_us, False
+            last, wall_us, is_later = batch, batch.time.wall_us, False
     return last
 
 
@@ -99,9 +102,10 @@ def _followed(moment: Moment, log: RaftStorage, last_index: int, at: datetime | 
     until_us = float("inf") if at is None else (at - EPOCH) // timedelta(microseconds=1)
     with progress_bar("reading the log"):
         last = last_until(read_batches(log, moment.last_entry.index + 1, last_index), until_us)
-    if last:
-        wall_us = next(read_batches(log, last.index, last.index)).time.wall_us
-        moment = moment._replace(last_entry=last, at=_time_of(wall_us))
+    if last is not None:
+        moment = moment._replace(last_entry=last.last_entry, at=_time_of(last.time.wall_us))
+        if hash := pb.EntryBatch.FromString(encode_batch(last)).replies:
+            moment = moment._replace(replies=StateHash(last.last_index, hash))
     return moment._replace(log=log, is_end=moment.last_entry.index == last_index)
 
 
@@ -148,7 +152,7 @@ def moment_in_backup(
             if not head.sessions:
                 raise Failed("the backup is from an earlier geraft and lacks data that --log needs: leave --log out")
             log, state = stack.enter_context(open_log_store(log_place))
-            moment = _continued_by_node(moment, log_place, log, state, at, factory)
+            moment = _with_recorded_replies(_continued_by_node(moment, log_place, log, state, at, factory), log, state)
         history = history_of(head)
         key = str(key_file or "")
         place = _find_segments(url, history) if at or log_place or not is_named else None
@@ -231,6 +235,15 @@ def _continued_by_node(
             f" restore the backup alone. For the state of that node, run `geraft recover` on a copy of {place}"
         )
     return _followed(moment, log, state.last_entry.index, at)
+
+
+def _with_recorded_replies(moment: Moment, log: RaftStorage, state: StoredState) -> Moment:
+    """Return the moment with the newest checksum of replies that the node of the log has recorded up to it."""
+    assert state.identity is not None
+    held = Log(base=state.base, last_entry=state.last_entry, terms=state.terms, configurations=state.configurations)
+    after = moment.begin.index if moment.begin is not None else 0
+    with closing(ReplyRecord(log.path, state.identity.store_id, is_read_only=True)) as record:
+        return moment._replace(replies=record.find_newest(after, moment.last_entry.index, held.term_at))
 
 
 def _needs_segments(moment: Moment, state: StoredState, comparison: LogComparison, place: Path) -> bool:

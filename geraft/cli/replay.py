@@ -31,6 +31,7 @@ from geraft.storage.node_files import check_no_node_file, find_snapshots
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
+    from geraft.core.entries import StateHash
     from geraft.core.snapshots import Snapshot
     from geraft.runtime.applying.applier import Applier
     from geraft.simple import SimpleRaftApp
@@ -266,12 +267,16 @@ def _request(text: str | None, encoded: str | None) -> bytes | None:
         raise click.UsageError(f"--read-base64: {error}") from None
 
 
-def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, last_index: int) -> Applier:
+def apply_log(
+    app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, last_index: int, first_run: StateHash | None = None
+) -> Applier:
     """Apply the entries after the snapshot up to last_index, as a node does. Return the Applier, which holds the
     sessions.
 
     The app must already hold the state of the snapshot. If process_write raises, the entry is not retried, and Failed
     is raised.
+
+    first_run: a checksum that the app's replies must reach. Otherwise ClassEdited is raised.
     """
     from geraft.runtime.applying.applier import Applier, ApplyWork
     from geraft.runtime.applying.callbacks import ApplierEvents, SnapshotMaker
@@ -292,7 +297,11 @@ def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, las
     applier.resume_from_snapshot(snapshot)
     if first_index <= last_index:
         with progress_bar("applying the log", last_index - first_index + 1) as show:
-            applier.work(ApplyWork(first_index, last_index, (), []))
+            if first_run is not None and applier.replies is not None:
+                applier.work(ApplyWork(first_index, first_run.index, (), []))
+                applier.replies.compare(applier.cluster_state, first_run)
+            if applier.applied_index < last_index:
+                applier.work(ApplyWork(max(applier.applied_index + 1, first_index), last_index, (), []))
         while (item := applier.take_more()) is not None:  # state hashes that were computed in the background
             applier.work(item)
     return applier

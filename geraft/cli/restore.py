@@ -49,7 +49,7 @@ from geraft.threads.native import monotonic
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
-    from geraft.core.entries import EntryId
+    from geraft.core.entries import EntryId, StateHash
     from geraft.core.snapshots import Snapshot
     from geraft.security.tls import Tls
     from geraft.storage.base import RaftStorage
@@ -303,13 +303,14 @@ def _apply_later_entries(
     log: RaftStorage,
     begin: Snapshot,
     last: EntryId,
+    first_run: StateHash | None,
     checks: RestoreChecks,
 ) -> Snapshot:
     """Apply the entries up to `last` to the app, which holds the state of `begin`. Return a snapshot of the result.
     Raises Failed."""
     from geraft.runtime.snapshots.empty_snapshots import check_not_empty
 
-    applier = apply_log(app, log, begin, last.index)
+    applier = apply_log(app, log, begin, last.index, first_run)
     sessions = applier.cluster_state.encode()
     checks.after_replay(applier.hash_checker.differing)
     if applier.replies is not None and applier.replies.differing_index:
@@ -374,7 +375,7 @@ def fill_directory(
         with explain_state_errors(without_secrets(source)), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:
-            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry, checks)
+            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry, moment.replies, checks)
             origin = f"{moment.cluster_id} at {kept.last_entry.term}.{kept.index}"  # logs may end differently
         checks.after_loading(app, kept.index)
     time = time_in_session_table(kept.sessions)

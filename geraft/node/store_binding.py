@@ -6,6 +6,8 @@ Identity is not the identity of a cluster: it holds the cluster id, the node id 
 
 from __future__ import annotations
 
+import os
+
 from geraft.client.binding import Binding, Incarnation, OwnAddressTaken
 from geraft.errors import WrongCluster
 from geraft.pb import geraft_pb2 as pb
@@ -42,7 +44,7 @@ class StoreBinding(Binding):
 
     def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
         self._reload_own_ids()
-        if self._disk is not None and is_copy(self._disk.path) and not self._own_node_listens_at(address):
+        if self._disk is not None and is_copy(self._disk.path) and not self._has_own_node_at(address):
             raise self._rejection(
                 answer,
                 f"{self._place} is in a copy of a data directory, so it does not call {address}: open the original. If"
@@ -89,6 +91,11 @@ class StoreBinding(Binding):
             return False
         holder_process_id, _ = holder_of(self._disk.lock_path)
         return holder_process_id not in (0, answer.process_id)
+
+    def _has_own_node_at(self, address: str) -> bool:
+        """Return whether a node runs in this copy. A copy of hard links shares its lock with the original's node."""
+        assert self._disk is not None
+        return self._own_node_listens_at(address) and os.stat(self._disk.lock_path).st_nlink == 1
 
     def _own_node_listens_at(self, address: str) -> bool:
         if self._disk is None:

@@ -478,6 +478,7 @@ class EntryBatch(_message.Message):
     WALL_US_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    REPLIES_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     first_index: _builtins.int
     """Index of the first entry; the others follow without gaps."""
@@ -490,6 +491,8 @@ class EntryBatch(_message.Message):
     wall_us: _builtins.int
     trace: _builtins.bytes
     """Trace context of the first traced call in the batch, for the tracer; else empty."""
+    replies: _builtins.bytes
+    """Only in a continuous backup: the checksum of the app's replies up to the last entry, as in StateHash.hash."""
     @_builtins.property
     def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """One per entry; empty for a NOOP and a CONFIGURATION."""
@@ -514,10 +517,11 @@ class EntryBatch(_message.Message):
         wall_us: _builtins.int = ...,
         trace: _builtins.bytes = ...,
         check: Global___StateCheck | None = ...,
+        replies: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "commands", b"commands", "configuration", b"configuration", "elapsed_us", b"elapsed_us", "first_index", b"first_index", "kind", b"kind", "term", b"term", "trace", b"trace", "wall_us", b"wall_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "commands", b"commands", "configuration", b"configuration", "elapsed_us", b"elapsed_us", "first_index", b"first_index", "kind", b"kind", "replies", b"replies", "term", b"term", "trace", b"trace", "wall_us", b"wall_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from struct import Struct
 
 from zlib_ng.zlib_ng import crc32
@@ -13,6 +13,7 @@ from geraft.replicated.encoding import decode_state_hash, encode_state_hash
 
 _ORIGIN = Struct(">IQ")
 _HASH = Struct(">III")
+SEPARATOR = b"\xfe\x01"
 NO_REPLY = b"\xff\x00refused"
 """Stands for each error, so that an edit may reword a refusal."""
 
@@ -22,7 +23,7 @@ class ReplyChecksum:
     """The checksum of the replies to all commands after the entry at since_index.
 
     version: the state_hash_version of the app that has given these replies.
-    value: the CRC-32 of the last reply, which starts with the earlier value plus one. BatchApplier updates it.
+    added: the replies that the value does not include yet. One call for many replies is much faster.
     checked: the hashes at the last checks of replies.
     """
 
@@ -30,11 +31,20 @@ class ReplyChecksum:
     since_index: int
     value: int = 0
     checked: tuple[StateHash, ...] = ()
+    added: list[bytes] = field(default_factory=list)
+
+    def _sum_up(self) -> int:
+        """Return the CRC-32 of all replies, each followed by SEPARATOR."""
+        if self.added:
+            self.added.append(b"")
+            self.value = crc32(SEPARATOR.join(self.added), self.value)
+            self.added.clear()
+        return self.value
 
     @property
     def hash(self) -> bytes:
         """The checksum as StateHash.hash. The version follows the method, which stands for it and since_index."""
-        return _HASH.pack(crc32(_ORIGIN.pack(self.version, self.since_index)), self.version, self.value)
+        return _HASH.pack(crc32(_ORIGIN.pack(self.version, self.since_index)), self.version, self._sum_up())
 
     def note_check(self, index: int) -> StateHash:
         """Keep and return the hash for the check at this index."""
@@ -44,7 +54,9 @@ class ReplyChecksum:
 
     def encode(self) -> pb.ReplyChecksum:
         checked = map(encode_state_hash, self.checked)
-        return pb.ReplyChecksum(version=self.version, since_index=self.since_index, value=self.value, checked=checked)
+        return pb.ReplyChecksum(
+            version=self.version, since_index=self.since_index, value=self._sum_up(), checked=checked
+        )
 
     @classmethod
     def decode(cls, record: pb.ReplyChecksum) -> ReplyChecksum:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
+import time
+from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -9,6 +13,7 @@ from click.testing import CliRunner
 
 import geraft
 from geraft.cli import main
+from geraft.core.entries import EntryBatch, EntryKind
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow
@@ -46,3 +51,43 @@ def test_rule_54_backup_that_spans_a_deploy_is_restored_with_the_new_code(tmp_pa
     assert restored.exit_code == 0, restored.output
     with geraft.open(tmp_path / "new", Double, members={"n1": address}) as node:
         assert node.read(b"") == b"15"
+
+
+@pytest.mark.parametrize("source", ["segments", "segments up to a time", "log", "log with unapplied entries"])
+def test_rule_53_restore_compares_the_replies_up_to_its_last_command(tmp_path: Path, source: str) -> None:
+    """The log has no check of replies, as in the first moments after a write."""
+    (address,), bucket, old = free_addresses(1), tmp_path / "bucket", tmp_path / "old"
+    config = geraft.Config(state_check_entries=0)
+    with geraft.open(old, Single, members={"n1": address}, backup=str(bucket), config=config) as node:
+        wait_until("there is a full backup", lambda: list(bucket.glob("*.geraft")))
+        node.apply(b"5")
+        at = datetime.now(UTC).isoformat()
+        time.sleep(0.01)  # the next entry must have a later time
+        node.apply(b"0")
+    arguments = ["restore", str(bucket), "--id", "n1", "--data-dir", str(tmp_path / "new")]
+    arguments += ["--bootstrap", f"n1={address}", *(["--at", at] if "time" in source else [])]
+    if source.startswith("log"):
+        shutil.rmtree(bucket / "log")
+        arguments += ["--log", str(old)]
+    if "unapplied" in source:
+        with closing(geraft.SqliteStorage(old / "log.db")) as store:
+            last = store.open().last_entry
+            (batch,) = store.read(last.index, last.index, 1)
+            store.write(
+                None,
+                [
+                    EntryBatch(
+                        term=last.term,
+                        first_index=last.index + 1,
+                        kind=EntryKind.COMMAND,
+                        commands=(b"0",),
+                        time=batch.time,
+                    )
+                ],
+            )
+    refused = CliRunner().invoke(main, [*arguments, "--app", f"{__name__}:Double"])
+    assert refused.exit_code and "gives other replies" in refused.output
+    restored = CliRunner().invoke(main, [*arguments, "--app", f"{__name__}:Single"])
+    assert restored.exit_code == 0, restored.output
+    with geraft.open(tmp_path / "new", Single, members={"n1": address}) as node:
+        assert node.read(b"") == b"5"

@@ -34,7 +34,7 @@ def test_last_entry_until_a_time_tolerates_wrong_clocks() -> None:
             for index, time in enumerate(times, 1)
         ]
         last = last_until(batches, until)
-        return last.index if last is not None else 0
+        return last.last_index if last is not None else 0
 
     assert last_index(5, 6, 7) == 0
     assert last_index(5, 3, 4, 6, 7) == 2

@@ -473,6 +473,14 @@ def test_rule_22_copy_of_a_directory_calls_no_member(machine: Machine) -> None:
     assert value_in(n1) is None
 
 
+def test_rule_22_copy_of_hard_links_calls_no_member(machine: Machine) -> None:
+    members, (n1, _, _) = three_with_stores(machine)
+    shutil.copytree(machine.path / "n3", machine.path / "copy", copy_function=os.link)
+    copy = machine.open("copy", members, "n3", role="attach")
+    assert "is in a copy of a data directory" in str(refused(lambda: copy.apply(WRITE, 20)))
+    assert value_in(n1) is None
+
+
 def test_rule_22_node_that_fails_in_a_copy_does_not_make_it_the_original(machine: Machine) -> None:
     members, (n1, _, _) = three_with_stores(machine)
     copy_directory(machine.path / "n3", machine.path / "copy")

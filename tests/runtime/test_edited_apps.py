@@ -261,6 +261,9 @@ def test_rule_53_member_that_differs_stays_in_quarantine_until_the_leaders_snaps
     assert CliRunner().invoke(main, ["snapshot", cluster.members["n3"]]).exit_code == 0
     wait_until(cluster.passes_check)
     assert cluster.nodes["n3"].read(b"") == b"1001"
+    parts = cluster.nodes["n3"]._runtime.parts
+    repaired_index = parts.raft.app.installed_index
+    assert parts.applier.replies.record.find_newest(0, repaired_index, leader._runtime.parts.raft.log.term_at) is None
 
 
 @pytest.mark.parametrize(

@@ -728,3 +728,12 @@ def test_damaged_snapshot_is_not_forgotten_while_it_is_being_replaced(desk: Desk
     assert ("forget", 20) not in desk.app.said
     desk.record(20)
     assert desk.snapshot_manager.newest is not None and desk.snapshot_manager.newest.index == 20
+
+
+def test_fold_whose_log_a_fetched_snapshot_has_replaced_is_no_failure(desk: Desk) -> None:
+    """The store replaces the log before the catalogue has the snapshot."""
+    desk.applied = 5
+    desk.snapshot_manager.on_fetch_started(9)
+    with pytest.raises(SnapshotFailed, match="ask again"):
+        desk.snapshot_manager.request().result(20, TimeoutError)
+    assert (desk.failures, desk.snapshot_manager.error) == ([], "")

@@ -6,8 +6,6 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from zlib_ng.zlib_ng import crc32
-
 from geraft.app import MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
 from geraft.core.entries import COMMAND_KINDS, EntryBatch, EntryKind
@@ -253,8 +251,7 @@ class BatchApplier:
         ):
             answer = self._convert(answer, index)
         if (checksum := self.cluster_state.replies) is not None:
-            reply = answer[0]
-            checksum.value = crc32(reply if type(reply) is bytes else NO_REPLY, (checksum.value + 1) & 0xFFFFFFFF)
+            checksum.added.append(answer[0] if type(answer[0]) is bytes else NO_REPLY)
         return answer  # type: ignore[no-any-return]
 
     def _convert(self, answer: Any, index: int) -> tuple[bytes | GeraftError, MakeSnapshot]:

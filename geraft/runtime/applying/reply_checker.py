@@ -22,6 +22,7 @@ class ReplyChecker:
     """Compares the checksum in the ClusterState with the reply record and the log. For the applier's thread only.
 
     name: the name of the app.
+    record: the node's reply record. Write it before any answer.
     differing_index: the first check at which the replies have differed from those in the log; 0 if there is none.
     expected: the recorded hash that the replay at the start has yet to reach; None if there is none. Until then the
     node serves and stores nothing.
@@ -31,8 +32,8 @@ class ReplyChecker:
         self._version = app.state_hash_version
         self._name = name
         self._links = links
-        self._record = ReplyRecord()
-        self._recorded_value = 0
+        self.record = ReplyRecord()
+        self._reported_value = 0
         self._is_check_wanted = False
         self._replayed = range(0)  # the entries from before the start that only the log can confirm
         self.differing_index = 0
@@ -43,7 +44,7 @@ class ReplyChecker:
         replies = cluster_state.replies
         if cluster_state.rules.summed_replies and (replies is None or replies.version != self._version):
             cluster_state.replies = ReplyChecksum(self._version, index)
-        self._recorded_value = 0
+        self._reported_value = 0
 
     def resume(
         self, record: ReplyRecord, applied_index: int, last_index: int, term_at: Callable[[int], int | None]
@@ -52,30 +53,36 @@ class ReplyChecker:
 
         applied_index: the last entry in the app's state. last_index: the last entry that has to be compared.
         """
-        self._record = record
-        for entry, hash in sorted(record.read().items()):
-            if applied_index < entry.index <= last_index and term_at(entry.index) == entry.term:
-                self.expected = StateHash(entry.index, hash)
+        self.record = record
+        self.expected = record.find_newest(applied_index, last_index, term_at)
         self._replayed = range((self.expected.index if self.expected else applied_index) + 1, last_index + 1)
 
-    def close(self) -> None:
-        self._record.close()
+    def forget(self) -> None:
+        """Drop what the node has recorded, as the state of another node has replaced its own."""
+        self.expected = None
+        self.record.clear()
 
-    def after_entries(self, cluster_state: ClusterState, last_entry: EntryId) -> None:
-        """Record the checksum, or compare it during the replay. Call this before any answer. Raises ClassEdited."""
+    def after_batch(self, cluster_state: ClusterState, last_entry: EntryId) -> None:
+        """Note the checksum for the record, or compare it during the replay. Raises ClassEdited."""
         replies = cluster_state.replies
+        hash = b"" if replies is None else replies.hash
         if (expected := self.expected) is not None:
             if last_entry.index < expected.index:
                 return
-            if replies and last_entry.index == expected.index and expected.contradicts(StateHash(0, replies.hash)):
-                self.refuse_edit(expected.index)
+            if last_entry.index == expected.index:
+                self.compare(cluster_state, expected)
             self.expected = None
-        if replies is not None and replies.value != self._recorded_value:
-            self._recorded_value = replies.value
-            self._record.write(last_entry, replies.hash)
-            if not self._is_check_wanted:
+        if replies is not None:
+            self.record.note(last_entry, hash)
+            if replies.value != self._reported_value and not self._is_check_wanted:
                 self._is_check_wanted = True
                 self._links.events.replies_given()
+            self._reported_value = replies.value
+
+    def compare(self, cluster_state: ClusterState, first_run: StateHash) -> None:
+        """Raise ClassEdited unless the state after an entry has the checksum of the first run, or another method."""
+        if cluster_state.replies is not None and first_run.contradicts(StateHash(0, cluster_state.replies.hash)):
+            self.refuse_edit(first_run.index)
 
     def check(self, cluster_state: ClusterState, check: StateCheck, index: int) -> bool:
         """Apply the check at this index. Return whether it proves that the state is wrong. Raises ClassEdited."""

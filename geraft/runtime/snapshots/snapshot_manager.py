@@ -661,8 +661,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             if isinstance(error, NotImplementedError) and not work.may_copy:
                 self._cannot_fold = True
                 self.fold()
-            elif self.newest_index > (newest.index if newest is not None else 0):
-                log.info("the fold up to %d was superseded by snapshot %d", index, self.newest_index)
+            elif self.catalogue.is_fetch_pending or self.newest_index > (newest.index if newest is not None else 0):
+                log.info("the fold up to %d was superseded by a fetched snapshot", index)
                 self._answer_waiters(index, discarded=True)
             else:
                 self.failed(index, error, by_growth=work.by_growth)
