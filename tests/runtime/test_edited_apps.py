@@ -210,6 +210,7 @@ def test_rule_53_restore_with_other_replies_stores_nothing(tmp_path: Path, kind:
         write_past(node)
         wait_until_checked(node)
         crash(node)
+    (tmp_path / "old" / "log.db.replies").unlink()  # so that only the checks in the log can show the edit
     restore = ["restore", backup, "--log", str(tmp_path / "old"), "--id", "n1", "--data-dir", str(tmp_path / "new")]
     restore += ["--bootstrap", "n1=127.0.0.1:1", "--app"]
     refused = CliRunner().invoke(main, [*restore, f"{__name__}:{edited.__name__}"])

@@ -31,6 +31,7 @@ class Notes(SimpleRaftApp):
         self.notes.append(note)
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
+        self.index = entry_index
         self.note(request.decode())
         return b"%d" % len(self.notes)
 
@@ -126,4 +127,23 @@ def test_rule_55_failed_call_leaves_nothing_behind(
     assert notes[::2] == notes[1::2]
     assert [note for note in notes[::2] if not note.startswith("time")] == ["tea", "sugar", "milk"]
     assert len(set(notes)) == len(notes) // 2
-    assert kind is Notes or notes[notes.index("milk") - 1].startswith("time")
+    assert kind is Notes or notes[notes.index("milk") - 1] == f"time {app.index}"
+
+
+def test_rule_55_torn_state_is_neither_read_nor_copied_before_its_rebuild() -> None:
+    """A read may get the lock before the node has begun to hold reads back."""
+
+    class Failing(Notes):
+        def between(self, note: str) -> None:
+            raise OSError("the disk is full")
+
+    app = to_raft_app(Failing())
+    app.install_snapshot(None)
+    with pytest.raises(OSError, match="full"):
+        app.process_write(b"tea", 1)
+    with pytest.raises(NothingHappened):
+        app.process_read(b"")
+    with pytest.raises(NothingHappened):
+        app.copy_snapshot(1)
+    app.install_snapshot(None)
+    assert app.process_read(b"") == b"[]"
