@@ -299,7 +299,7 @@ def apply_log(
         with progress_bar("applying the log", last_index - first_index + 1) as show:
             if first_run is not None and applier.replies is not None:
                 applier.work(ApplyWork(first_index, first_run.index, (), []))
-                applier.replies.compare(applier.cluster_state, first_run)
+                applier.replies.check_restore(applier.cluster_state, first_run)
             if applier.applied_index < last_index:
                 applier.work(ApplyWork(max(applier.applied_index + 1, first_index), last_index, (), []))
         while (item := applier.take_more()) is not None:  # state hashes that were computed in the background

@@ -145,7 +145,9 @@ class AppCodeEdited:
 
 @frozen_dataclass
 class RepliesGiven:
-    """A user's app has given replies since the last check of replies."""
+    """A user's app has given further replies. made: the checksum of all its replies."""
+
+    made: StateHash
 
 
 @frozen_dataclass

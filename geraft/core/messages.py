@@ -142,6 +142,7 @@ class Heartbeat(RaftMessage):
     lease_seconds: the length of the lease that the leader asks for; 0 if it needs no lease.
     read_lease: the read lease that the leader grants the receiver, if any.
     members_need_after: the entry after which the leader keeps its log for the members; 0 if it is not sent.
+    replies: the checksum of the leader's last replies; None if the receiver has applied their entries.
     """
 
     commit_index: int
@@ -151,6 +152,7 @@ class Heartbeat(RaftMessage):
     lease_seconds: float = 0.0
     read_lease: ReadLeaseGrant | None = None
     members_need_after: int = 0
+    replies: StateHash | None = None
 
 
 @frozen_dataclass

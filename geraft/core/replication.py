@@ -151,6 +151,7 @@ def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str], *, renew
                 lease_seconds=lease_seconds,
                 read_lease=read_leases.grant(raft, leader, id) if renews_read_leases else None,
                 members_need_after=raft.cut.members_need_after,
+                replies=raft.checks.replies_after(progress.applied_index),
             ),
         )
 
@@ -556,6 +557,8 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         raft.store_membership.is_counted = is_confirmed and acknowledged.store_id == raft.store_id
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):
         raft.commit_to(request.commit_index)
+    if request.replies is not None and request.replies.index <= raft.commit_index:
+        raft.checks.leader_replies = request.replies
     raft.cut.members_need_after = request.members_need_after or raft.cut.members_need_after
     if raft.clock.has_leapt(request.term, request.elapsed_us, raft.now):
         raft.alarm(

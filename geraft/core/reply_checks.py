@@ -25,9 +25,9 @@ _VERSION = slice(HASH_VERSION_BYTES, 2 * HASH_VERSION_BYTES)
 """The app's state_hash_version within a checksum (replicated/reply_checksum.py)."""
 
 
-def note_replies(raft: RaftState, _: RepliesGiven) -> None:
-    """Note that the app has given replies since the last check."""
-    raft.checks.has_replies = True
+def note_replies(raft: RaftState, given: RepliesGiven) -> None:
+    """Note that the app has given further replies."""
+    raft.checks.last_replies = given.made
     if raft.leadership is not None:
         raft.leadership.reply_tally.is_due = True
 
@@ -98,7 +98,7 @@ def _may_quarantine(raft: RaftState, leader: Leadership) -> bool:
 def is_due(raft: RaftState, leader: Leadership) -> bool:
     """Return whether the leader has to append a check."""
     tally = leader.reply_tally
-    if not (raft.checks.has_replies and raft.settings.state_check_entries):
+    if not (raft.checks.last_replies and raft.settings.state_check_entries):
         return False
     needs_proof = _may_quarantine(raft, leader) and tally.proven_index < tally.alarmed_index
     return tally.is_due or tally.must_restart or needs_proof

@@ -1393,6 +1393,7 @@ class HeartbeatReq(_message.Message):
     PROMISE_SECONDS_FIELD_NUMBER: _builtins.int
     READ_LEASE_FIELD_NUMBER: _builtins.int
     MEMBERS_NEED_AFTER_FIELD_NUMBER: _builtins.int
+    REPLIES_FIELD_NUMBER: _builtins.int
     commit_index: _builtins.int
     """The smaller of the leader's commit index and the last entry that the receiver is known to hold."""
     round: _builtins.int
@@ -1415,6 +1416,10 @@ class HeartbeatReq(_message.Message):
     def read_lease(self) -> Global___ReadLeaseGrant:
         """Absent unless the leader grants the receiver a read lease."""
 
+    @_builtins.property
+    def replies(self) -> Global___StateHash:
+        """The checksum of the leader's last replies, if the receiver has not applied their entries yet."""
+
     def __init__(
         self,
         *,
@@ -1426,10 +1431,11 @@ class HeartbeatReq(_message.Message):
         promise_seconds: _builtins.float | None = ...,
         read_lease: Global___ReadLeaseGrant | None = ...,
         members_need_after: _builtins.int = ...,
+        replies: Global___StateHash | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "header", b"header", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "told", b"told"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "header", b"header", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "replies", b"replies", "told", b"told"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "commit_index", b"commit_index", "elapsed_us", b"elapsed_us", "header", b"header", "members_need_after", b"members_need_after", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "round", b"round", "told", b"told"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "commit_index", b"commit_index", "elapsed_us", b"elapsed_us", "header", b"header", "members_need_after", b"members_need_after", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "replies", b"replies", "round", b"round", "told", b"told"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__promise_seconds: _TypeAlias = _typing.Literal["promise_seconds"]  # noqa: Y015
     _WhichOneofArgType__promise_seconds: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds"]  # noqa: Y015

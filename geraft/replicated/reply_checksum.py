@@ -18,6 +18,11 @@ NO_REPLY = b"\xff\x00refused"
 """Stands for each error, so that an edit may reword a refusal."""
 
 
+def version_in(hash: bytes) -> int:
+    """Return the state_hash_version in a ReplyChecksum.hash."""
+    return int.from_bytes(hash[4:8])
+
+
 @dataclass(slots=True)
 class ReplyChecksum:
     """The checksum of the replies to all commands after the entry at since_index.

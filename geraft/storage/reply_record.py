@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from struct import Struct
 from zlib import crc32
 
@@ -87,3 +87,10 @@ class ReplyRecord:
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             close_now(descriptor)
+
+
+def record_replies(store_path: str, store_id: str, entry: EntryId, hash: bytes) -> None:
+    """Write one hash to the record, from another thread than its writer. Blocks."""
+    with closing(ReplyRecord(store_path, store_id)) as record:
+        record.note(entry, hash)
+        record.write()

@@ -40,16 +40,21 @@ class Double(Single):
     factor = 2
 
 
-def test_rule_54_backup_that_spans_a_deploy_is_restored_with_the_new_code(tmp_path: Path) -> None:
+class DoubleWithVersion(Double):
+    state_hash_version = 2
+
+
+@pytest.mark.parametrize("edited", [Double, DoubleWithVersion])
+def test_rule_54_backup_that_spans_a_deploy_is_restored_with_the_new_code(tmp_path: Path, edited: type[Double]) -> None:
     (address,), bucket = free_addresses(1), tmp_path / "bucket"
-    for count, kind in enumerate([Single, Double], 1):
+    for count, kind in enumerate([Single, edited], 1):
         with geraft.open(tmp_path / "old", kind, members={"n1": address}, backup=str(bucket)) as node:
             wait_until("there is a full backup", lambda: len(list(bucket.glob("*.geraft"))) >= count)  # noqa: B023
             node.apply(b"5")
     place = ["--id", "n1", "--data-dir", str(tmp_path / "new"), "--bootstrap", f"n1={address}"]
-    restored = CliRunner().invoke(main, ["restore", str(bucket), *place, "--app", f"{__name__}:Double"])
+    restored = CliRunner().invoke(main, ["restore", str(bucket), *place, "--app", f"{__name__}:{edited.__name__}"])
     assert restored.exit_code == 0, restored.output
-    with geraft.open(tmp_path / "new", Double, members={"n1": address}) as node:
+    with geraft.open(tmp_path / "new", edited, members={"n1": address}) as node:
         assert node.read(b"") == b"15"
 
 
@@ -85,8 +90,9 @@ def test_rule_53_restore_compares_the_replies_up_to_its_last_command(tmp_path: P
                     )
                 ],
             )
-    refused = CliRunner().invoke(main, [*arguments, "--app", f"{__name__}:Double"])
-    assert refused.exit_code and "gives other replies" in refused.output
+    for edited, reason in ("Double", "gives other replies"), ("DoubleWithVersion", "had version 1"):
+        refused = CliRunner().invoke(main, [*arguments, "--app", f"{__name__}:{edited}"])
+        assert refused.exit_code and reason in refused.output
     restored = CliRunner().invoke(main, [*arguments, "--app", f"{__name__}:Single"])
     assert restored.exit_code == 0, restored.output
     with geraft.open(tmp_path / "new", Single, members={"n1": address}) as node:

@@ -409,3 +409,20 @@ def test_rule_54_absent_member_gets_no_entries_from_before_the_deploy(
         node.stop()
     cluster.start(**{id: make(disks[id], limit) for id in disks})
     assert cluster.nodes["n3"].read(b"") == b"1000"
+
+
+def test_rule_53_follower_that_was_behind_compares_with_the_leaders_replies(cluster: Cluster) -> None:
+    class Stuck(Account):
+        def process_write(self, request: bytes, entry_index: int) -> Any:
+            raise OSError("the disk is full")
+
+    leader = cluster.start(n1=Account(), n2=Account(), n3=Stuck())
+    leader.tune(state_check_entries=0)
+    write_past(leader)
+    last = leader._runtime.parts.raft.log.last_entry
+    record = cluster.nodes["n3"]._runtime.parts.applier.replies.record
+    wait_until(lambda: record.find(last))
+    with pytest.raises(ClassEdited):
+        cluster.start(n3=Overdrawn())
+    cluster.start(n3=Account())
+    assert cluster.nodes["n3"].read(b"") == b"1000"

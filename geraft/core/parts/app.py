@@ -120,7 +120,8 @@ class OwnStateChecks:
 
     __slots__ = (
         "_resumed_index",
-        "has_replies",
+        "last_replies",
+        "leader_replies",
         "hash_seconds",
         "hashes",
         "is_wanted",
@@ -137,8 +138,9 @@ class OwnStateChecks:
         self.last_index = 0  # the last entry with a state check; 0 if there was none since the start
         self.hashes: tuple[StateHash, ...] = ()  # of the last checks, and never of a state that was replaced
         self.hash_seconds = 0.0  # duration of the last advisory hash
-        self.has_replies = False  # whether the app keeps a checksum of its replies, and has given any (reply_checks.py)
-        self.replies: StateHash | None = None  # that checksum at its last check
+        self.last_replies: StateHash | None = None  # the checksum after the app's last reply, if it keeps one
+        self.leader_replies: StateHash | None = None  # the same of a leader, for an entry that this server has
+        self.replies: StateHash | None = None  # our checksum at its last check (reply_checks.py)
 
     def record(self, made: StateHash, seconds: float) -> None:
         """Keep a hash that the app has computed in `seconds`, for the next heartbeat replies."""
@@ -147,7 +149,11 @@ class OwnStateChecks:
         if made.index > self._resumed_index:
             self.is_wanted = False
 
+    def replies_after(self, applied_index: int) -> StateHash | None:
+        """Return last_replies if it is of a later entry."""
+        return self.last_replies if self.last_replies is not None and self.last_replies.index > applied_index else None
+
     def drop_hashes(self) -> None:
         """Stop reporting the hashes, because the state is wrong or is being replaced."""
         self.hashes = ()
-        self.replies = None
+        self.replies = self.last_replies = None

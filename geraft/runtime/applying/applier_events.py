@@ -101,8 +101,8 @@ class NodeApplierEvents(ApplierEvents):
     def state_hashed(self, made: StateHash) -> None:
         self._events.put_without_waking(StateHashed(made=made, seconds=self._hash_checker.seconds))
 
-    def replies_given(self) -> None:
-        self._events.put_without_waking(RepliesGiven())
+    def replies_given(self, made: StateHash) -> None:
+        self._events.put_without_waking(RepliesGiven(made=made))
 
     def replies_checked(self, made: StateHash) -> None:
         self._events.put_without_waking(RepliesChecked(made=made))

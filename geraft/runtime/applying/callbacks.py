@@ -52,8 +52,8 @@ class ApplierEvents:
     def state_hashed(self, made: StateHash) -> None:
         """A hash of the state was computed."""
 
-    def replies_given(self) -> None:
-        """A user's app has given its first replies since the last check of replies."""
+    def replies_given(self, made: StateHash) -> None:
+        """A user's app has given further replies, which lead to this checksum."""
 
     def replies_checked(self, made: StateHash) -> None:
         """The app has applied a check of replies, with this checksum."""

@@ -11,18 +11,27 @@ from geraft.common.logs import Logger
 from geraft.core.entries import EntryId, StateCheck, StateHash
 from geraft.errors import ClassEdited
 from geraft.replicated.cluster_state import ClusterState
-from geraft.replicated.reply_checksum import ReplyChecksum
+from geraft.replicated.reply_checksum import ReplyChecksum, version_in
 from geraft.runtime.applying.callbacks import NodeLinks
 from geraft.storage.reply_record import ReplyRecord
 
 log = Logger(__name__)
+
+START_ADVICE = (
+    "Start the earlier code, and deploy after a clean stop. If only the form of the replies has changed, raise the app's"
+    " state_hash_version"
+)
+RESTORE_ADVICE = (
+    "Use the code of that time. If a deploy came between the full backup and that entry, choose a moment before the"
+    " deploy or after the next full backup with --at"
+)
 
 
 class ReplyChecker:
     """Compares the checksum in the ClusterState with the reply record and the log. For the applier's thread only.
 
     name: the name of the app.
-    record: the node's reply record. Write it before any answer.
+    record: the node's reply record.
     differing_index: the first check at which the replies have differed from those in the log; 0 if there is none.
     expected: the recorded hash that the replay at the start has yet to reach; None if there is none. Until then the
     node serves and stores nothing.
@@ -34,7 +43,9 @@ class ReplyChecker:
         self._links = links
         self.record = ReplyRecord()
         self._reported_value = 0
-        self._is_check_wanted = False
+        self._unreported: StateHash | None = None
+        self._stored_version: int | None = None  # of the checksum in the state from which the app has begun
+        self._has_replied = False
         self._replayed = range(0)  # the entries from before the start that only the log can confirm
         self.differing_index = 0
         self.expected: StateHash | None = None
@@ -42,6 +53,7 @@ class ReplyChecker:
     def begin(self, cluster_state: ClusterState, index: int) -> None:
         """Continue with the state after this entry, and restart its checksum if it has none of the app's version."""
         replies = cluster_state.replies
+        self._stored_version = None if replies is None else replies.version
         if cluster_state.rules.summed_replies and (replies is None or replies.version != self._version):
             cluster_state.replies = ReplyChecksum(self._version, index)
         self._reported_value = 0
@@ -65,6 +77,7 @@ class ReplyChecker:
     def after_batch(self, cluster_state: ClusterState, last_entry: EntryId) -> None:
         """Note the checksum for the record, or compare it during the replay. Raises ClassEdited."""
         replies = cluster_state.replies
+        self._has_replied |= replies is not None and bool(replies.added)
         hash = b"" if replies is None else replies.hash
         if (expected := self.expected) is not None:
             if last_entry.index < expected.index:
@@ -74,10 +87,27 @@ class ReplyChecker:
             self.expected = None
         if replies is not None:
             self.record.note(last_entry, hash)
-            if replies.value != self._reported_value and not self._is_check_wanted:
-                self._is_check_wanted = True
-                self._links.events.replies_given()
-            self._reported_value = replies.value
+            if replies.value != self._reported_value:
+                self._reported_value, self._unreported = replies.value, StateHash(last_entry.index, hash)
+
+    def before_answers(self) -> None:
+        """Write the record, and report the checksum to the core."""
+        self.record.write()
+        if self._unreported is not None:
+            self._links.events.replies_given(self._unreported)
+            self._unreported = None
+
+    def check_restore(self, cluster_state: ClusterState, first_run: StateHash) -> None:
+        """Like compare(), but also raise if commands were applied whose replies can't be compared."""
+        versions = {self._stored_version, version_in(first_run.hash)} - {None, self._version}
+        if versions and self._has_replied:
+            found = f"the app {self._name!r} has state_hash_version {self._version}"
+            self._refuse(
+                f"{found}, and can't be compared with the first run of the commands up to entry {first_run.index},"
+                f" which had version {versions.pop()}",
+                RESTORE_ADVICE,
+            )
+        self.compare(cluster_state, first_run)
 
     def compare(self, cluster_state: ClusterState, first_run: StateHash) -> None:
         """Raise ClassEdited unless the state after an entry has the checksum of the first run, or another method."""
@@ -98,19 +128,20 @@ class ReplyChecker:
                 return True
         if check.full:
             replies = cluster_state.replies = ReplyChecksum(self._version, index)
-        self._is_check_wanted = False
         self._links.events.replies_checked(replies.note_check(index))
         return False
 
     def refuse_edit(self, index: int) -> None:
         """Raise ClassEdited for other replies up to this entry, unless the operator has accepted them."""
-        found = (
-            f"the app {self._name!r} gives other replies to the commands up to entry {index} than in their first run"
+        self._refuse(
+            f"the app {self._name!r} gives other replies to the commands up to entry {index} than in their first run,"
+            " so its code was edited or is not deterministic",
+            RESTORE_ADVICE if self._links.cluster is None else START_ADVICE,
         )
+
+    def _refuse(self, found: str, advice: str) -> None:
         if not are_edits_accepted(self._name):
             raise ClassEdited(
-                f"{found}, so its code was edited or is not deterministic. Nothing was changed. Use the earlier code,"
-                " and deploy after a clean stop. If only the form of the replies has changed, raise the app's"
-                f" state_hash_version. To accept the other results, set {VARIABLE}={self._name} once"
+                f"{found}. Nothing was changed. {advice}. To accept the other results, set {VARIABLE}={self._name} once"
             )
         log.warning("%s, which %s accepts", found, VARIABLE)

@@ -178,6 +178,7 @@ def encode_in_pieces(
                 promise_seconds=message.lease_seconds,
                 read_lease=pb.ReadLeaseGrant(**message.read_lease._asdict()) if message.read_lease else None,
                 members_need_after=message.members_need_after,
+                replies=None if message.replies is None else records.encode_state_hash(message.replies),
             )
         case HeartbeatReply():
             record = pb.HeartbeatRep(
@@ -420,6 +421,7 @@ def heartbeat(record: pb.HeartbeatReq) -> Heartbeat:
         lease_seconds=_checked_silence(record.promise_seconds),
         read_lease=_decode_read_lease(record.read_lease) if record.HasField("read_lease") else None,
         members_need_after=checked_index(record.members_need_after),
+        replies=_checked_hashes([record.replies])[0] if record.HasField("replies") else None,
     )
 
 
