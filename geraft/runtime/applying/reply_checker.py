@@ -18,8 +18,8 @@ from geraft.storage.reply_record import ReplyRecord
 log = Logger(__name__)
 
 START_ADVICE = (
-    "Start the earlier code, and deploy after a clean stop. If only the form of the replies has changed, raise the app's"
-    " state_hash_version"
+    "Start the earlier code, and deploy after a clean stop. If only the form of the replies has changed, raise the"
+    " app's state_hash_version"
 )
 RESTORE_ADVICE = (
     "Use the code of that time. If a deploy came between the full backup and that entry, choose a moment before the"
