@@ -48,6 +48,7 @@ class Applicant:
     has_secret: bool = False
     has_credentials: bool = False
     identity_in_secret: str = ""
+    app_name: str = ""
 
     @property
     def list_id(self) -> str:
@@ -125,7 +126,7 @@ def next_move(own: Applicant, answers: Mapping[str, ServerReport], entered_id: s
 
 
 def _found(own: Applicant, answers: Mapping[str, ServerReport]) -> Move:
-    """Found a cluster if all listed servers are undecided, and have the same list.
+    """Found a cluster if all listed servers are undecided, and have the same list and app.
 
     A majority is not enough, because a server that does not answer may hold the data of an existing cluster.
     """
@@ -139,6 +140,9 @@ def _found(own: Applicant, answers: Mapping[str, ServerReport]) -> Move:
             f"{''.join(f'; {id} has another list or cluster name' for id in others)}",
             others[0] if others else "",
         )
+    for id, answer in sorted(answers.items()):
+        if answer.app_name not in ("", own.app_name):  # the first leader would bind the cluster to its app
+            return Wait(f"{id} runs the app {answer.app_name!r}, and {own.id} runs {own.app_name!r}: run one app", id)
     first = initial_configuration(own.listed)
     if own.has_secret:
         first = first.with_store_ids(stores)

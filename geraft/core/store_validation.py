@@ -33,6 +33,7 @@ class ServerReport:
     commit_index: the index up to which it knows its log to be committed.
     seeks_partner: whether it is a learner that wants its vote together with another learner.
     term_marks: those of its log if it leads.
+    app_name: the name of its app, if it is undecided.
     """
 
     cluster_id: str
@@ -50,6 +51,7 @@ class ServerReport:
     commit_index: int = 0
     seeks_partner: bool = False
     term_marks: tuple[TermMark, ...] = ()
+    app_name: str = ""
 
     @property
     def birth(self) -> Birth | None:

@@ -3215,6 +3215,7 @@ class ClusterInfoRep(_message.Message):
     SEEKS_PARTNER_FIELD_NUMBER: _builtins.int
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     TERM_MARKS_FIELD_NUMBER: _builtins.int
+    APP_NAME_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
@@ -3241,6 +3242,8 @@ class ClusterInfoRep(_message.Message):
     """The node is a learner that wants its vote together with another learner."""
     commit_index: _builtins.int
     """The highest index that the node has known to be committed, also in an earlier run."""
+    app_name: _builtins.str
+    """The name that a cluster would record for the node's app. Only while the node is undecided."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property
@@ -3272,10 +3275,11 @@ class ClusterInfoRep(_message.Message):
         seeks_partner: _builtins.bool = ...,
         commit_index: _builtins.int = ...,
         term_marks: _abc.Iterable[Global___TermMark] | None = ...,
+        app_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "commit_index", b"commit_index", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "seeks_partner", b"seeks_partner", "store_id", b"store_id", "term", b"term", "term_marks", b"term_marks", "undecided", b"undecided"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_name", b"app_name", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "seeks_partner", b"seeks_partner", "store_id", b"store_id", "term", b"term", "term_marks", b"term_marks", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

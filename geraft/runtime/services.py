@@ -141,6 +141,7 @@ class NodeServices(Services):
         marks = self._parts.raft.history.marks
         leads = info.leader_id == self.node_id and bool(marks) and marks[-1].term == info.term
         return pb.ClusterInfoRep(
+            app_name=self._parts.app_check.name if self._parts.join_state.is_undecided else "",
             cluster_id=info.cluster_id,
             identity=info.identity,
             generation=info.generation,

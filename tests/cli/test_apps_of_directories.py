@@ -12,10 +12,12 @@ from cli_processes import assert_one_line, ready_line, run_here, serving
 
 import geraft
 from geraft import Config, MemoryStorage, RaftNode, SimpleRaftApp
+from geraft.core.store_validation import ServerReport
 from geraft.doctor import faults
 from geraft.kv import KeyValueApp, put
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.transport.clients import seeds
 
 pytestmark = pytest.mark.slow
 
@@ -83,7 +85,8 @@ def test_rule_46_check_fails_only_if_declared_names_differ(
     third: type[SimpleRaftApp], shown: str, is_fault: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(faults, "CONFIRM_SECONDS", 0.0)
-    without_names = Config(feature_level_max=7)
+    without_names = Config(feature_level_max=7)  # like a cluster of 0.8.0, whose founders have reported no app
+    monkeypatch.setattr(seeds, "ServerReport", lambda **fields: ServerReport(**fields | {"app_name": ""}))
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     with ExitStack() as stack:
         nodes = [

@@ -222,3 +222,18 @@ def test_host_takes_a_simple_app(tmp_path: Path) -> None:
         host.node("shop", Shop(), MemoryStorage(), id="n1", bootstrap=members) as node,
     ):
         assert int(node.apply(b"")) > 0
+
+
+@pytest.mark.slow
+def test_rule_46_founders_with_different_apps_create_no_cluster(tmp_path: Path) -> None:
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+
+    def node(id: str, app: Orders, directory: str) -> RaftNode:
+        return RaftNode(app, SqliteStorage(tmp_path / directory / "log.db"), id=id, bootstrap=members, config=QUICK)
+
+    with node("n1", Shop(), "n1") as first, node("n2", Shop(), "n2"):
+        with node("n3", Orders(), "wrong"):
+            wait_until(lambda: "n3 runs the app 'Orders', and n1 runs 'shop'" in first.status().explanation)
+            assert first.status().last_log_index == 0
+        with node("n3", Shop(), "n3"):
+            assert first.apply(b"")

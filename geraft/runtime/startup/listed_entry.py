@@ -58,6 +58,7 @@ class ListedEntry:
             store_id=parts.identity.store_id,
             listed=spec.bootstrap or {},
             cluster_name=spec.cluster_name,
+            app_name=parts.app_check.name,
             has_secret=spec.has_secret,
             has_credentials=spec.tls is not None,
             identity_in_secret=spec.identity_in_secret,

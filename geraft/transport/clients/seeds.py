@@ -161,6 +161,7 @@ def _report_in(reply: pb.ClusterInfoRep, has_other_name: bool) -> ServerReport:
         cluster_id=reply.cluster_id,
         store_id=reply.store_id,
         is_undecided=reply.undecided,
+        app_name=reply.app_name,
         term=reply.term,
         leader_id=reply.leader_id,
         configuration=decode_configuration(reply.configuration) if reply.configuration.voters else NO_MEMBERS,
