@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from released import Export, run
 
 import geraft
+from geraft.errors import MembershipPending
 from geraft.structures import Structures
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +46,14 @@ def test_directory_keeps_opening_under_its_new_name(tmp_path: Path, export: Expo
     ):
         assert list(shop.list("runs")) == list(joined.list("runs")) == ["Shop"]
         shop.node.take_snapshot()
-        shop.node.remove_server("n2")  # it may have begun with a snapshot of Shop, and then lacks the earlier log
+
+        def has_removed_n2() -> bool:
+            """It may have begun with a snapshot of Shop, and then lacks the earlier log."""
+            with suppress(MembershipPending):  # its promotion is still under way
+                shop.node.remove_server("n2")
+                return True
+            return False
+
+        wait_until("n2 is removed", has_removed_n2)
     with geraft.open(tmp_path / "n1", Structures, id="n1") as store:
         assert list(store.list("runs")) == ["Structures"]  # the whole log still allows a return

@@ -23,7 +23,9 @@ def late_founder(members: Mapping[str, str], id: str = "n3", **options: Any) -> 
     """
     others = [address for other, address in members.items() if other != id]
     dial = dict.fromkeys(others, free_addresses(1)[0])
-    with RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap=members, dial=dial, **options):
+    node = RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap=members, dial=dial, **options)
+    node._runtime.parts.app_check.name = ""  # it stands in for any app, so it reports none
+    with node:
         yield
         for address in others:
             with Client(address, tls=options.get("tls")) as client:

@@ -21,7 +21,7 @@ def test_rule_30_only_entries_that_are_applied_and_durable_are_given(applied_ind
     storage.open()
     batch = EntryBatch(term=1, first_index=1, kind=EntryKind.COMMAND, commands=(b"a", b"b", b"c", b"d", b"e"))
     storage.initialise(Identity("cluster", "n1", "store"), [batch])
-    applier: Any = SimpleNamespace(applied_index=applied_index)
+    applier: Any = SimpleNamespace(applied_index=applied_index, replies=None)
     log = AppliedLog(applier, storage, applier, lambda: durable_index)
     assert [decode_batch(one).commands for one in log.read_whole(1, 1000).batches] == [(b"b", b"c")]
     assert log.read_whole(3, 1000).batches == ()

@@ -125,6 +125,7 @@ class Node:
         self.storage = directory.storage
         self.applier = SimpleNamespace(cluster_state=ClusterState(), done_index=0, snapshots_directory="")
         self.app = self.applier
+        self.app_check = SimpleNamespace(name="app")
         self.join_state = JoinState()
         self.raft_signals = SimpleNamespace(begin_conflict=StorageForeign)
         self.events = SimpleNamespace(put=self.step, put_and_wait=self.step)
