@@ -194,6 +194,7 @@ def test_majority_and_this_machine_need_room(stores: list[Any], disks: Disks, tm
 
 @pytest.mark.real_limits(client_import_status_seconds=0.2)
 def test_unreachable_member_does_not_prevent_an_import(stores: list[Any], tmp_path: Path) -> None:
+    stores[0].node.wait_for_leader(60)  # founding needs all three
     stores[2].node.stop()
     file = make_file(tmp_path / "db")
     assert import_file(stores[0], file) == file.stat().st_size
