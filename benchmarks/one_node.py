@@ -58,9 +58,9 @@ STORAGES = {
 MEDIA_URL = "/media/"
 """
 GERAFT_URLS = """
-from django.urls import re_path
+from django.urls import path
 from geraft_django.storage import serve
-urlpatterns.insert(0, re_path(r"^media/(?P<name>public/.+)", serve))
+urlpatterns.insert(0, path("media/<path:name>", serve))
 """
 
 

@@ -166,17 +166,18 @@ class Node(Protocol):
 
 
 def readiness(
-    node: Node | Callable[[], Node], log: Callable[[str, object], object] = lambda message, reason: None
+    node: Node | Callable[[], Node], log: Callable[[str, object], object] = log.warning
 ) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status (200 or 503) and the JSON body of a readiness check for a load balancer.
 
     The check reads current data, as a view would. That includes reading from the database files. The process is ready
     if that read succeeds. In addition, all health checks of plugins must pass, and a node that is meant to be a voter
-    must be able to vote (docs/operations/monitoring.md). Blocks for some seconds at most. The body has no file paths
-    and addresses, because anyone may read it.
+    must be able to vote (docs/operations/monitoring.md). Blocks for some seconds at most. The body has only the key
+    "ready", because anyone may read it.
 
     node: the node, or a function that opens it. If that function raises, the node counts as not ready.
-    log: a function like Logger.warning, which is called with the full reason if the node is not ready.
+    log: a function like Logger.warning, which is called with the reason if the node is not ready. By default, the
+    reason goes to the logger `geraft.web`.
     """
     from geraft.doctor.page_read import shared_status, why_pages_fail
 
@@ -185,13 +186,12 @@ def readiness(
         opened = opened._node if isinstance(opened, _TrackedNode) else opened
         status = shared_status(opened)
     except GeraftError as error:
-        log("the node of this site is not ready: %s", error)
-        return 503, {"ready": False, "explanation": without_places(str(error))}
-    failure = _known_cause(status) or why_pages_fail(opened, status)
+        failure = str(error) or repr(error)
+    else:
+        failure = _known_cause(status) or why_pages_fail(opened, status)
     if failure:
         log("the node of this site is not ready: %s", failure)
-    body = {"ready": not failure, "node": status.id, "explanation": without_places(failure or status.explanation)}
-    return 503 if failure else 200, body
+    return 503 if failure else 200, {"ready": not failure}
 
 
 def _known_cause(status: NodeStatus) -> str:
@@ -199,21 +199,6 @@ def _known_cause(status: NodeStatus) -> str:
     if status.not_ready_reason:
         return status.explanation or "the node is not ready"
     return next(complaints(status), "")
-
-
-def without_places(sentence: str) -> str:
-    """Replace file paths and addresses in a message by "...", as they reveal details of the machine."""
-    return PLACES.sub("...", sentence)
-
-
-PLACES = re.compile(
-    r"""
-    (?P<quote>['"]) (?: / | \w:[/\\] ) .*? (?P=quote)      # a quoted path, which may have spaces
-    | [^\s('",;]* [/\\] [^\s'",;)]* (?<! [.:] )              # any word with a slash
-    | ( \[ [\da-fA-F:.]+ \] | [\w.-]*[a-zA-Z.][\w.-]* ) : \d{2,5} \b   # an address
-    """,
-    re.VERBOSE,
-)
 
 
 def status_of(node: Node) -> dict[str, Any]:

@@ -28,7 +28,7 @@ def stock(request, item):
         node.get().apply(commands.put(item, request.body))
         return HttpResponse(status=204)
     value = commands.decode_value(node.get().read(commands.get(item)))
-    return HttpResponse(value) if value is not None else HttpResponse(status=404)
+    return HttpResponse(value, "text/plain") if value is not None else HttpResponse(status=404)
 
 
 class GeraftErrors:
@@ -42,9 +42,9 @@ class GeraftErrors:
 
     def process_exception(self, request, error):
         if isinstance(error, NothingHappened):
-            return HttpResponse(str(error), status=503, headers={"Retry-After": "1"})
+            return HttpResponse(str(error), "text/plain", status=503, headers={"Retry-After": "1"})
         if isinstance(error, OutcomeUnknown):
-            return HttpResponse(str(error), status=504)
+            return HttpResponse(str(error), "text/plain", status=504)
         return None
 
 

@@ -2,7 +2,7 @@ import time
 
 from django.core.cache import cache
 from django.http import HttpResponse
-from django.urls import include, path, re_path
+from django.urls import include, path
 from geraft_django.storage import serve
 from shop import views
 
@@ -23,6 +23,6 @@ urlpatterns = [
     path("", report),
     path("orders/", views.list_orders),
     path("orders/<int:number>/<slug:name>", views.place_order),
-    re_path(r"^media/(?P<name>public/.+)", serve),  # anybody can download the uploads in public/
+    path("media/<path:name>", serve),  # anybody can download the uploads in public/
     path("health/", include("geraft_django.urls")),
 ]

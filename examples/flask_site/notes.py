@@ -28,4 +28,4 @@ def write(name):
 
 @app.get("/<name>")
 def read(name):
-    return current_geraft.dict("notes").get(name, "")
+    return current_geraft.dict("notes").get(name, ""), {"Content-Type": "text/plain; charset=utf-8"}

@@ -129,6 +129,7 @@ def test_notes_of_the_flask_site_are_read_by_all_workers(start: Start) -> None:
     request = urllib.request.Request(url, data=b"green", method="PUT")
     assert urllib.request.urlopen(request, timeout=60).read() == b"written\n"
     assert {urllib.request.urlopen(url, timeout=60).read() for _ in range(10)} == {b"green"}
+    assert urllib.request.urlopen(url, timeout=60).headers.get_content_type() == "text/plain"
 
 
 def test_the_django_site_counts_visits_and_caches_its_report(start: Start) -> None:

@@ -311,7 +311,8 @@ def test_node_is_not_ready_while_a_health_check_fails(installed: None, caplog: p
         id="n1", leader_id="n1", apply_error="", not_ready_reason="", explanation="", commit_index=500, last_applied=3
     )
     node: Any = SimpleNamespace(status=lambda: status)
-    assert readiness(node) == (503, {"ready": False, "node": "n1", "explanation": "lag: it lags"})
+    assert readiness(node) == (503, {"ready": False})
+    assert "not ready: lag: it lags" in caplog.text
     status.last_applied = 499
     assert readiness(node)[0] == 200
     assert "raises" in caplog.text

@@ -16,6 +16,7 @@ from geraft.errors import NodeStopped
 from geraft.runtime.applying.callbacks import ApplierEvents
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.testing import cluster, fork_server
+from geraft.web import readiness
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
@@ -257,3 +258,10 @@ def run_script(script: str, timeout_seconds: float = 60.0) -> subprocess.Complet
 def threads() -> int:
     """Native threads of this process, as the operating system counts them."""
     return len(os.listdir("/proc/self/task"))
+
+
+def why_not_ready(node: Any) -> str:
+    """Return the reason that a readiness check logs; "" if the node is ready."""
+    reasons: list[object] = []
+    readiness(node, lambda _, reason: reasons.append(reason))
+    return "".join(map(str, reasons))

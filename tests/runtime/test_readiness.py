@@ -15,7 +15,7 @@ import pytest
 from grpc_health.v1 import health_pb2
 from grpc_health.v1.health_pb2_grpc import HealthStub
 from quiescent_nodes import STEP_SECONDS, World, write
-from runtime_parts import wait_for_heartbeats, wait_until_log_is_idle
+from runtime_parts import wait_for_heartbeats, wait_until_log_is_idle, why_not_ready
 
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.common.time_limits import time_limits
@@ -99,7 +99,7 @@ def test_follower_that_gets_heartbeats_but_cannot_call_the_leader_is_not_ready(
         with links.cut([("n3", "n1")]):
             links.reset("n3", "n1")
             wait_for(n3, "can't connect to the leader n1")
-            assert "can't connect to the leader n1" in readiness(n3)[1]["explanation"]
+            assert "can't connect to the leader n1" in why_not_ready(n3)
             wait_for(n2, "")
         wait_for(n3, "")
 
@@ -157,7 +157,7 @@ def test_leader_without_a_quorum_is_not_ready_before_it_steps_down(start: Start)
     n2.stop()
     with using_limits({**asdict(time_limits), "call_readiness_seconds": 0.1, "client_last_attempt_seconds": 0.1}):
         wait_until("n1 is not ready", lambda: readiness(n1)[0] == 503)
-        assert "the leader has not answered" in readiness(n1)[1]["explanation"]
+        assert "the leader has not answered" in why_not_ready(n1)
     assert n1.status().role == "leader"
 
 

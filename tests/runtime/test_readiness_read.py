@@ -16,7 +16,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2
 from grpc_health.v1.health_pb2_grpc import HealthStub
-from runtime_parts import wait_until_log_is_idle
+from runtime_parts import wait_until_log_is_idle, why_not_ready
 
 import geraft
 import geraft.db
@@ -150,7 +150,7 @@ def test_page_reads_the_files_of_databases_and_appends_nothing(tmp_path: Path, m
             assert readiness(client)[0] == 200  # it has no files
         shorten_limits(monkeypatch)
         assert readiness(Visits().through(store.node))[0] == 503
-        wait_until("the reason", lambda: "has not reached version 1" in readiness(store.node)[1]["explanation"])
+        wait_until("the reason", lambda: "has not reached version 1" in why_not_ready(store.node))
 
 
 def test_probes_share_a_running_read_and_its_result(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,7 +43,7 @@ def test_readiness_is_that_of_a_node() -> None:
     cluster = MemoryCluster(Structures)
     assert readiness(cluster)[0] == 200
     cluster.unreachable = NoLeader("cut off")
-    assert readiness(cluster) == (503, {"ready": False, "node": "n1", "explanation": "cut off"})
+    assert readiness(cluster) == (503, {"ready": False})
 
 
 class Levels(geraft.ReplicatedObject):

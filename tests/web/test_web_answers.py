@@ -51,21 +51,12 @@ def test_bug_in_the_program_has_no_http_answer() -> None:
         assert answer_to(mistake) is None
 
 
-@pytest.mark.parametrize(
-    ("message", "expected"),
-    [
-        ("can't open /srv/site/n1/log.db: it is locked", "can't open ...: it is locked"),
-        ("[Errno 2] No such file: '/srv/my site/n1'", "[Errno 2] No such file: ..."),
-        (
-            "no answer (n2 at 10.0.0.2:7001: late; n3 at [::1]:7001: late)",
-            "no answer (n2 at ...: late; n3 at ...: late)",
-        ),
-        ("db.example.com:7001 refuses", "... refuses"),
-        ("lag: it lags since 12:30; 3 entries wait", "lag: it lags since 12:30; 3 entries wait"),
-    ],
-)
-def test_paths_and_addresses_are_removed_from_messages(message: str, expected: str) -> None:
-    assert web.without_places(message) == expected
+def test_readiness_reveals_its_reason_only_to_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    def fail() -> RaftNode:
+        raise errors.ConfigError("the site 9f3ab2 has no node at db7")
+
+    assert readiness(fail) == (503, {"ready": False})
+    assert "the site 9f3ab2 has no node at db7" in caplog.text
 
 
 def test_a_node_is_ready_once_it_answers_reads() -> None:
@@ -73,7 +64,7 @@ def test_a_node_is_ready_once_it_answers_reads() -> None:
     node = RaftNode(app, MemoryStorage(), id="n1", listen="127.0.0.1:0", bootstrap={"n1": "127.0.0.1:0"})
     with node:
         node.read(get("key"), None, 30)
-        assert readiness(node)[0] == 200
+        assert readiness(node) == (200, {"ready": True})
         assert json.loads(json.dumps(status_of(node)))["leader_id"] == "n1"
     status, body = readiness(node)
     assert (status, body["ready"]) == (503, False)

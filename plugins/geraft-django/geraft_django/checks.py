@@ -211,11 +211,10 @@ def _uploads() -> Iterator[CheckMessage]:
         prefix = str(url).removeprefix(get_script_prefix()).strip("/")
         if not _has_view_for_uploads(prefix):
             arguments = "" if alias == "default" else f', {{"storage": "{alias}"}}'
-            route = f"^{prefix or 'media'}/(?P<name>public/.+)"
+            route = f"{prefix or 'media'}/<path:name>"
             yield Warning(
                 f"no view serves the uploads at {url}, and a web server can't, as they are not in MEDIA_ROOT",
-                hint="geraft's view checks no permissions: with an open URL pattern, it serves every upload to anybody."
-                f' To serve only the folder public/, put re_path(r"{route}", geraft_django.storage.serve{arguments})'
+                hint=f'To give anybody the folder public/, put path("{route}", geraft_django.storage.serve{arguments})'
                 " first into urlpatterns"
                 + ("." if prefix else ', and set MEDIA_URL = "media/".')
                 + ' If all uploads are private, add "geraft.W010" to SILENCED_SYSTEM_CHECKS instead.',
@@ -237,7 +236,7 @@ def _has_view_for_uploads(prefix: str) -> bool:
             break  # It hides the later patterns.
         before, found, below = route.replace("\\", "").partition(f"{prefix}/")
         takes_names = found and not before and pattern.pattern.regex.groups
-        # With the folder outside the name, geraft's view serves every upload, and none at its own URL.
+        # With the folder outside the name, geraft's view serves no upload at its own URL.
         drops_folder = pattern.lookup_str == "geraft_django.storage.serve" and below[:1].isalnum()
         if takes_names and not drops_folder and pattern.callback is not static.serve:
             return True

@@ -1,7 +1,7 @@
-"""GeraftStorage, which keeps uploaded files in the cluster, and the view that serves them (docs/sites/uploads.md).
+"""GeraftStorage, which keeps uploaded files in the cluster, and the views that serve them (docs/sites/uploads.md).
 
 STORAGES = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}, "staticfiles": ...}
-urlpatterns = [..., re_path(r"^media/(?P<name>public/.+)", geraft_django.storage.serve)]
+urlpatterns = [..., path("media/<path:name>", geraft_django.storage.serve)]
 """
 
 import io
@@ -11,7 +11,7 @@ import re
 import sys
 import warnings
 import weakref
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from tempfile import NamedTemporaryFile
@@ -61,9 +61,7 @@ class GeraftStorage(Storage):  # type: ignore[misc]
     FileExistsError if the name uses a file as a directory, or with allow_overwrite if a directory has that name. A
     directory exists only while it has files.
 
-    Unlike rows, the files of a test are not rolled back. GeraftTestMixin begins each test class without files. To keep
-    private files out of reach of every URL pattern of the default storage, put them into a second storage with another
-    `database`.
+    Unlike rows, the files of a test are not rolled back. GeraftTestMixin begins each test class without files.
     """
 
     database: str = "uploads"
@@ -279,13 +277,37 @@ def _warn_of_unclosed_file(name: str) -> None:
 
 
 @require_safe  # type: ignore[untyped-decorator]
-def serve(request: http.HttpRequest, name: str, storage: str = "default") -> http.HttpResponseBase:
-    """Respond with a file, or with one range of it. The view checks no permissions.
+def serve(
+    request: http.HttpRequest, name: str, storage: str = "default", folders: Sequence[str] = ("public",)
+) -> http.HttpResponseBase:
+    """Give anybody the files in the public folders, with the response of `send`. Any other name becomes a 404.
 
-        urlpatterns = [..., re_path(r"^media/(?P<name>public/.+)", serve)]
+        urlpatterns = [..., path("media/<path:name>", serve, {"folders": ["avatars", "shop/logos"]})]
 
-    Anybody gets every file whose name the URL pattern accepts. A name with the component ".." becomes a 404, so that it
-    can't leave the folder with which it begins.
+    storage: the key of a GeraftStorage in STORAGES.
+    folders: a list of the public folders. Their subfolders are public too.
+    """
+    if isinstance(folders, str) or "." in (public := [clean_name(one.strip("/")) for one in folders]):
+        raise exceptions.ImproperlyConfigured(f'folders must be a list of folders, such as ["public"], not {folders!r}')
+    if not clean_name(name, http.Http404).startswith(tuple(f"{folder}/" for folder in public)):
+        logger.warning(
+            '%r is not in the public folders %s: pass {"folders": [...]} to the view `serve`, or return'
+            " geraft_django.storage.send() from a view that checks permissions",
+            name,
+            public,
+        )
+        raise http.Http404(f"{name!r} is not in a public folder")
+    return send(request, name, storage)
+
+
+@require_safe  # type: ignore[untyped-decorator]
+def send(request: http.HttpRequest, name: str, storage: str = "default") -> http.HttpResponseBase:
+    """Respond with a file of any folder, or with one range of it. Call this from a view that has checked permissions.
+
+        return send(request, invoice.file.name)
+
+    A missing file becomes a 404. So does a name with the component "..", so that it can't leave the folder with which
+    it begins.
 
     storage: the key of a GeraftStorage in STORAGES.
 
@@ -317,7 +339,7 @@ def serve(request: http.HttpRequest, name: str, storage: str = "default") -> htt
 
 
 # This is transaction.non_atomic_requests for every alias. A download must not wait for the write lease of the models.
-serve._non_atomic_requests = db.connections
+serve._non_atomic_requests = send._non_atomic_requests = db.connections
 
 
 async def _asynchronous(parts: Iterator[bytes]) -> AsyncIterator[bytes]:

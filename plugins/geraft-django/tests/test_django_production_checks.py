@@ -87,12 +87,11 @@ def test_check_finds_uploads_without_a_view(url: str, patterns: list[Any], is_se
     assert found == ([] if is_served else ["geraft.W010"])
 
 
-def test_advice_for_uploads_warns_and_names_a_public_folder() -> None:
+def test_advice_for_uploads_names_a_public_folder() -> None:
     storages = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}}
     with override_settings(STORAGES=storages, MEDIA_URL="/media/", ROOT_URLCONF=type("Urls", (), {"urlpatterns": []})):
         (warning,) = run_checks(tags=["geraft"])
-    assert "every upload to anybody" in warning.hint
-    assert str(PUBLIC.pattern) in warning.hint
+    assert f'the folder public/, put path("{SERVED.pattern}", geraft_django.storage.serve)' in warning.hint
 
 
 @pytest.mark.parametrize(

@@ -111,14 +111,12 @@ def test_sessions_and_locks_never_read_stale(setting: str, used: str, monkeypatc
         assert set(asked) == {used}
 
 
-def test_health_page_names_the_reason_and_only_the_log_the_path(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_reason_of_a_failed_readiness_is_only_in_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "n1").write_text("no directory")
     with override_settings(GERAFT={"DIRECTORY": tmp_path / "n1"}, MIDDLEWARE=[]):
         answer = Client().get("/health/")
-    assert answer.status_code == 503 and "can't open ...: " in json.loads(answer.content)["explanation"]
-    assert str(tmp_path).encode() not in answer.content and str(tmp_path / "n1") in caplog.text
+    assert (answer.status_code, json.loads(answer.content)) == (503, {"ready": False})
+    assert str(tmp_path / "n1") in caplog.text
 
 
 @pytest.mark.slow

@@ -23,18 +23,18 @@ pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 pytest.importorskip("apsw", reason="make .venv/dev installs it")
 
 from django.core import mail
-from django.core.exceptions import SuspiciousFileOperation
+from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
 from django.core.files.base import ContentFile, File
 from django.core.files.storage import FileSystemStorage, default_storage, storages
 from django.core.management import CommandError, call_command
 from django.db import connections
 from django.db.models.fields.files import FieldFile, FileField
-from django.http import HttpRequest, HttpResponse
-from django.test import AsyncClient, Client, override_settings
+from django.http import Http404, HttpRequest, HttpResponse
+from django.test import AsyncClient, Client, RequestFactory, override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
 from django.urls import path, re_path
 from geraft_django import opened, store
-from geraft_django.storage import GeraftStorage, serve
+from geraft_django.storage import GeraftStorage, send, serve
 from geraft_django.test import GeraftTestMixin
 
 import geraft.db
@@ -51,7 +51,7 @@ def upload(request: HttpRequest) -> HttpResponse:
     return HttpResponse(default_storage.save(None, request.FILES["file"]))
 
 
-urlpatterns = [path("media/<path:name>", serve), path("upload", upload)]
+urlpatterns = [path("media/<path:name>", send), path("open/<path:name>", serve), path("upload", upload)]
 
 
 @pytest.fixture(scope="module")
@@ -362,10 +362,10 @@ def test_view_streams_chunk_by_chunk_under_asgi(storage: Any) -> None:
 
 
 def test_view_begins_no_transaction_of_the_models(storage: Any) -> None:
-    storage.save("a", ContentFile(DIGITS))
+    storage.save("public/a", ContentFile(DIGITS))
     atomic = {**connections.settings["default"], "ATOMIC_REQUESTS": True}  # the dummy backend refuses any transaction
     with patch.dict(connections.settings, default=atomic, other=atomic):
-        assert Client().get("/media/a").getvalue() == DIGITS
+        assert [Client().get(f"/{view}/public/a").getvalue() for view in ("media", "open")] == [DIGITS] * 2
 
 
 def test_shell_that_sets_the_test_environment_up_stores_its_files_in_the_cluster(storage: Any) -> None:
@@ -449,9 +449,40 @@ def test_urls_of_the_manual_serve_only_the_public_folder(storage: Any, page: str
             assert Client().get(f"/media/{name}").status_code == 404, name
 
 
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, ["public/a", "public/b/a"]),
+        ({"folders": ["/logos/", "public/b"]}, ["public/b/a", "logos/a"]),
+        ({"folders": []}, []),
+    ],
+)
+def test_view_serves_only_its_folders(
+    storage: Any, caplog: pytest.LogCaptureFixture, options: dict[str, Any], expected: list[str]
+) -> None:
+    def is_served(name: str) -> bool:
+        try:
+            return bool(serve(RequestFactory().get("/"), name, **options).getvalue() == DIGITS)
+        except Http404:
+            return False
+
+    names = ["public/a", "public/b/a", "logos/a", "public-not/a", "private/public/a", "Public/a", "public\\a", "a"]
+    for name in names:
+        storage.write(name, ContentFile(DIGITS))
+    tricks = ["public/../a", "public/b/../../a", "public/..\\a", "a/../public/a", "/public/a", "public", "public/"]
+    assert list(filter(is_served, names + tricks)) == expected
+    assert "'public-not/a' is not in the public folders" in caplog.text
+
+
+@pytest.mark.parametrize("folders", ["public", [""], ["/"], ["."]])
+def test_view_refuses_folders_that_are_no_list_of_folders(folders: Any) -> None:
+    with pytest.raises(ImproperlyConfigured, match="a list of folders"):
+        serve(RequestFactory().get("/"), "p/a", folders=folders)
+
+
 def test_dot_in_a_url_does_not_pass_for_a_folder(storage: Any) -> None:
     storage.save("img/secret", ContentFile("text"))
-    patterns = [re_path(r"^media/(?P<name>[^/]+/img/.+)", serve), path("own", serve, {"name": "./img/secret"})]
+    patterns = [re_path(r"^media/(?P<name>[^/]+/img/.+)", send), path("own", send, {"name": "./img/secret"})]
     with override_settings(ROOT_URLCONF=type("Urls", (), {"urlpatterns": patterns})):
         found = [Client().get(url).status_code for url in ("/media/./img/secret", "/media/%2e/img/secret", "/own")]
     assert found == [404, 404, 200]

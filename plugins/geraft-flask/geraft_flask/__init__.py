@@ -31,10 +31,10 @@ from contextlib import suppress
 from importlib import import_module
 
 from geraft_flask.extension import Geraft, current_geraft
-from geraft_flask.pages import pages
+from geraft_flask.pages import operator_pages, pages
 
 # The package `limits` finds a storage only if its class has been defined, and a site may name ours only in a setting.
 with suppress(ImportError):
     import_module("geraft_flask.rate_limits")
 
-__all__ = ["Geraft", "current_geraft", "pages"]
+__all__ = ["Geraft", "current_geraft", "operator_pages", "pages"]

@@ -1,4 +1,4 @@
-"""Pages for operators: health, readiness, status and metrics."""
+"""Health and readiness for load balancers, and status and metrics for operators."""
 
 from __future__ import annotations
 
@@ -19,15 +19,22 @@ if TYPE_CHECKING:
     from _typeshed.wsgi import StartResponse, WSGIEnvironment
 
 pages = Blueprint("geraft", __name__, url_prefix="/geraft")
-"""The blueprint for app.register_blueprint(pages). Do not publish these pages: status and metrics name your machines.
+"""The blueprint for load balancers: app.register_blueprint(pages). Its pages reveal nothing about the cluster.
 
-- `/geraft/ready` responds with 200 if this machine's node can serve requests, and with 503 otherwise.
+- `/geraft/ready` responds with 200 if this machine's node can serve requests. Otherwise it responds with 503, and logs
+  the reason.
 - `/geraft/health` responds with 200 while the process runs.
+
+These pages are answered before Flask opens the session or runs your request hooks.
+"""
+
+operator_pages = Blueprint("geraft_operator", __name__, url_prefix="/geraft")
+"""The blueprint for operators: app.register_blueprint(operator_pages). Its pages name your machines.
+
 - `/geraft/status` responds with the status of the node, as JSON.
 - `/geraft/metrics` responds with the metrics for Prometheus. It needs geraft-prometheus.
 
-The first two pages are answered before Flask opens the session or runs your request hooks. The other two are ordinary
-views, to which your hooks apply.
+These pages check no permissions. They are ordinary views, so a request hook of your site can protect them.
 """
 
 
@@ -61,10 +68,7 @@ def _node_of(app: Flask) -> Any:
 
 @pages.record
 def _answer_probes_first(state: BlueprintSetupState) -> None:
-    """Answer the pages for health and readiness before Flask opens the session and runs the site's hooks.
-
-    Status and metrics remain ordinary views, because a hook of the site may protect them.
-    """
+    """Answer the pages for health and readiness before Flask opens the session and runs the site's hooks."""
     app: Any = state.app
     serve: Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]] = app.wsgi_app
 
@@ -91,13 +95,13 @@ def _probe_view(app: Flask, environ: WSGIEnvironment, subdomain: str | None) -> 
     return app.view_functions.get(endpoint)
 
 
-@pages.get("/status")
+@operator_pages.get("/status")
 def status() -> Response:
     """The complete status of the node."""
     return jsonify(status_of(node_in(object_of(current_app))))
 
 
-@pages.get("/metrics")
+@operator_pages.get("/metrics")
 def metrics() -> Response:
     """Metrics of the node for Prometheus, from any process that shares it."""
     try:

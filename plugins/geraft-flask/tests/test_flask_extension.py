@@ -14,7 +14,7 @@ import pytest
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 
 from flask import Flask, request
-from geraft_flask import Geraft, current_geraft, pages
+from geraft_flask import Geraft, current_geraft, operator_pages, pages
 from geraft_flask.own_writes import watch_visits
 from geraft_flask.settings import read_settings
 
@@ -41,6 +41,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Flask]:
     app = new_site(tmp_path_factory.mktemp("site"))
     extension = Geraft(app)
     app.register_blueprint(pages)
+    app.register_blueprint(operator_pages)
 
     @app.post("/visits")
     def visit() -> str:
@@ -60,7 +61,7 @@ def test_view_writes_and_pages_show_the_node(site: Flask) -> None:
     assert visitor.post("/visits").text == "1"
     assert visitor.post("/visits").text == "2"
     ready = visitor.get("/geraft/ready")
-    assert (ready.status_code, ready.json["ready"]) == (200, True)
+    assert (ready.status_code, ready.json) == (200, {"ready": True})
     assert visitor.get("/geraft/status").json["id"] == "n1"
     metrics = visitor.get("/geraft/metrics")
     assert metrics.status_code == 501 or re.search(
@@ -116,17 +117,23 @@ def test_site_can_have_its_own_error_pages(tmp_path: Path) -> None:
     assert (answer.text, answer.headers["Retry-After"]) == ("we are moving", "1")
 
 
-def test_health_page_names_the_reason_and_only_the_log_the_path(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_reason_of_a_failed_readiness_is_only_in_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "n1").write_text("no directory")
     app = new_site(tmp_path)
     Geraft(app)
     app.register_blueprint(pages)
     answer = app.test_client().get("/geraft/ready")
-    assert (answer.status_code, answer.json["ready"]) == (503, False)
-    assert "can't open ...: [Errno 20] Not a directory" in answer.json["explanation"]
-    assert str(tmp_path) not in answer.text and str(tmp_path / "n1") in caplog.text
+    assert (answer.status_code, answer.json) == (503, {"ready": False})
+    assert str(tmp_path / "n1") in caplog.text
+
+
+def test_pages_for_the_load_balancer_include_neither_status_nor_metrics(tmp_path: Path) -> None:
+    app = new_site(tmp_path)
+    app.register_blueprint(pages)
+    assert {rule.rule for rule in app.url_map.iter_rules() if "/geraft" in rule.rule} == {
+        "/geraft/health",
+        "/geraft/ready",
+    }
 
 
 def test_faults_are_logged_and_program_errors_raised(tmp_path: Path, caplog: Any) -> None:

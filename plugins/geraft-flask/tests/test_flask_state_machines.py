@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 
 from flask import Flask, request
-from geraft_flask import Geraft, current_geraft, pages
+from geraft_flask import Geraft, current_geraft, operator_pages, pages
 from site_machines import FACTORIES, load_machines
 
 import geraft
@@ -40,6 +40,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         extension = Geraft(app, machine)
         extensions.append(extension)
         app.register_blueprint(pages)
+        app.register_blueprint(operator_pages)
         app.post("/", endpoint="write")(lambda: extension.object.apply(request.data))
         app.get("/", endpoint="read")(lambda: current_geraft.read(b"tea"))
         return app, extension

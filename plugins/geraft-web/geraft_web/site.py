@@ -281,15 +281,15 @@ def _status_and_message(error: Exception) -> tuple[int, str]:
     return (409, str(error)) if isinstance(error, GeraftError) else (500, "internal error: see the log of the server")
 
 
-def site(cluster: Cluster | Callable[[], Cluster], *, role: Role = "read", hosts: Iterable[str] = ()) -> Site:
+def site(cluster: Cluster | Callable[[], Cluster], *, role: Role, hosts: Iterable[str] = ()) -> Site:
     """Return a WSGI application with the page and the API of the cluster, to mount in another one.
 
-        app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/cluster": geraft_web.site(node)})
+        app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/cluster": geraft_web.site(node, role=role_of_visitor)})
 
     cluster: a node, an opened object or a client. A site that opens its node later passes a function that returns one
     of these. The function is called at the first request.
-    role: the role of all visitors: "read", "write" or "admin". It may also be a function that takes the WSGI
-    environment of a request and returns the visitor's role, or "" for none.
+    role: a function that takes the WSGI environment of a request, and returns the visitor's role: "read", "write",
+    "admin", or "" for none. It may also be one role for all visitors. Even the role "read" shows the cluster's data.
     hosts: the host names to accept, in addition to localhost, IP addresses and the names of members.
 
     The API rejects unknown parameters and fields, so a misspelt `expect` overwrites nothing. Numbers that JSON can't

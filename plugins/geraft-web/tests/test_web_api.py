@@ -190,18 +190,20 @@ def test_page_of_another_site_can_neither_change_nor_read_anything(
 def test_own_page_is_accepted_under_its_host_names(nodes: dict[str, RaftNode], page: Any) -> None:
     own = {"HTTP_ORIGIN": "http://127.0.0.1:7001", "HTTP_SEC_FETCH_SITE": "same-origin"}
     assert ask(page, "PUT", "/v1/kv/color", b"blue", **own).status == 200
-    named = site(nodes["n1"], hosts=["ops.example"])
+    named = site(nodes["n1"], role="read", hosts=["ops.example"])
     assert ask(named, "GET", "/v1/members", HTTP_HOST="ops.example").status == 200
     assert ask(named, "GET", "/v1/members", HTTP_HOST="other.example").status == 421
     assert ask(named, "POST", "/v1/leader", {}, HTTP_HOST="ops.example").status == 403  # site() has other roles
     named.close()
     asked: list[int] = []
-    later = site(lambda: asked.append(1) or nodes["n1"])  # type: ignore[func-returns-value]
+    later = site(lambda: asked.append(1) or nodes["n1"], role="read")  # type: ignore[func-returns-value]
     assert asked == []
     assert [ask(later, "GET", "/v1/members").status for _ in range(2)] == [200, 200] and asked == [1]
     later.close()
     with pytest.raises(ConfigError, match="role must be"):
         site(nodes["n1"], role="root")
+    with pytest.raises(TypeError, match="role"):
+        site(nodes["n1"])  # type: ignore[call-arg]
 
 
 def test_node_accepts_the_host_names_of_its_machine_and_settings(
@@ -359,7 +361,7 @@ def test_numbers_without_a_form_in_json_and_names_that_no_path_can_have() -> Non
 
 
 def test_each_setting_has_a_meaning_and_a_unit(nodes: dict[str, RaftNode]) -> None:
-    page = site(nodes["n1"])
+    page = site(nodes["n1"], role="read")
     settings = {one["name"]: one for one in ask(page, "GET", "/v1/settings").json["settings"]}
     assert [name for name, one in settings.items() if not one["means"]] == []
     units = {name: one["unit"] for name, one in settings.items()}
@@ -397,7 +399,7 @@ def test_structures_of_every_kind_are_shown() -> None:
         store = Site.over(node)
         for fill in HELD.values():
             fill(store)
-        page = site(node)
+        page = site(node, role="read")
         listed = ask(page, "GET", "/v1/structures").json["structures"]
         assert [one["name"] for one in listed] == sorted(HELD)
         shown = {name: ask(page, "GET", f"/v1/structures/{name}").json for name in HELD}

@@ -73,12 +73,13 @@ def use_django():
 
 def use_flask():
     from flask import Flask
-    from geraft_flask import Geraft, current_geraft, pages
+    from geraft_flask import Geraft, current_geraft, operator_pages, pages
 
     app = Flask(__name__)
     app.config.update({f"GERAFT_{name}": value for name, value in SETTINGS.items()})
     Geraft(app)
     app.register_blueprint(pages)
+    app.register_blueprint(operator_pages)
     app.app_context().push()
     paths = [f"/geraft/{page}" for page in ("health", "ready", "status", "metrics")]
     return current_geraft, lambda: all(app.test_client().get(path).status_code == 200 for path in paths)
