@@ -62,6 +62,12 @@ Each function in this list opens the node of a site. Its argument is the real pa
 for the current site. The function returns None if no site of its framework uses that data directory.
 """
 
+STORES_OF_TESTS: list[Callable[[], Any]] = []
+"""Functions that framework plugins register, so that the tasks of a site's tests never reach a real cluster.
+
+Each returns the object in memory that replaces the cluster while tests run, and None at other times.
+"""
+
 BEFORE_OPEN: list[Callable[[Site], None]] = []
 """Functions that Site.open() calls first. A site's management command `geraft` registers such a function, so that the
 command can run before the site opens its node."""

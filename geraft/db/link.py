@@ -162,6 +162,11 @@ class DatabaseLink:
         node = store.node if isinstance(store, ReplicatedObject) else store
         if not isinstance(node, OpenedNode | RaftNode):
             node = getattr(node, "_node", node)  # within the wrapper of geraft.web.Visits
+        if hasattr(node, "pass_time"):
+            raise ConfigError(
+                "a cluster in memory has no databases: let the test use sqlite3 or a real node, which in Django needs"
+                ' GERAFT["REAL_CLUSTER_IN_TESTS"] = True and a DIRECTORY for tests'
+            )
         if not isinstance(node, OpenedNode | RaftNode):
             raise ConfigError(
                 "a database connection needs a node of this machine: pass the result of"

@@ -25,7 +25,7 @@ signals        signals of geraft as Django signals
 urls           a health check for this node
 tasks          GeraftTasks, a backend for the tasks of Django 6
 test           GeraftTestMixin: a cluster in memory, rolled back after each test
-during_tests   the cluster in memory for the caches and sessions of tests without that mixin
+during_tests   the cluster in memory for tests without that mixin
 own_databases  the names of the site's databases, as defaults for its commands
 management     manage.py geraft, geraft_worker, geraft_import_media and geraft_export_media
 """

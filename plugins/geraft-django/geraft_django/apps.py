@@ -17,7 +17,8 @@ from geraft.frameworks.preloading import preload
 from geraft.node.web_servers import open_with_web_server
 from geraft.settings.misspelt import warn_of_misspelt_variables
 from geraft.settings.url_sites import LOADED_SITES
-from geraft_django import conf, late
+from geraft.sites import NODE_FINDERS, STORES_OF_TESTS
+from geraft_django import conf, during_tests, late
 
 log = Logger(__name__)
 
@@ -28,13 +29,18 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
     verbose_name = "geraft"
 
     def __init__(self, *args: Any, **options: Any) -> None:
-        from geraft_django.management.commands.geraft import run_before_first_query
+        from geraft_django.management.commands.geraft import management_arguments, run_before_first_query
 
         super().__init__(*args, **options)
+        arguments = management_arguments()
+        during_tests.note_loader(arguments[0] if arguments else "")
         warn_of_misspelt_variables([name for name in conf.KEYS if conf.is_overridden(name)])
         if conf.loaded_sites not in LOADED_SITES:
             LOADED_SITES.append(conf.loaded_sites)
-        run_before_first_query()  # Django creates all configurations before it imports models or calls any ready()
+            STORES_OF_TESTS.append(_store_of_tests)
+            NODE_FINDERS.append(during_tests.refuse_site_directory)
+        # Django creates all configurations before it imports models or calls any ready().
+        run_before_first_query(arguments)
 
     def ready(self) -> None:
         from geraft_django.checks import check_deployment, check_settings, database_entries
@@ -66,6 +72,12 @@ def _open_node() -> None:
     from geraft_django.opened import any_store
 
     any_store()
+
+
+def _store_of_tests() -> Any:
+    from geraft_django.opened import store_of_tests
+
+    return store_of_tests()
 
 
 def _setting_changed(setting: str, **_: Any) -> None:

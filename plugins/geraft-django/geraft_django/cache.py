@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
@@ -19,7 +18,6 @@ from geraft.errors import CommandTooLarge
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.sites import read_setting
 from geraft_django import late
-from geraft_django.during_tests import site_of_caches
 from geraft_django.fills import batching_locations, is_session_key
 from geraft_django.opened import OpenedSite, opened_site
 from geraft_django.patterns import KeyPattern, escaped
@@ -121,10 +119,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     def _items(self) -> _Items:
         """Return the cache in the cluster with its signer. Backends with equal options share the returned object."""
-        # Each call of a cache passes here. These lookups rule tests out, and are faster than the whole check.
-        loaded = sys.modules
-        may_be_test = "django.test.utils" in loaded and ("pytest" in loaded or "django.test.runner" in loaded)
-        site = site_of_caches() if may_be_test else opened_site()
+        site = opened_site()
         options = (
             type(self),
             self._name,
@@ -273,7 +268,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         if timeout and not timeout > late.SECONDS_MAX:
             kind, lease_seconds = late.TimedLock, float(timeout)
         return kind(
-            site_of_caches().store,
+            opened_site().store,
             name,
             lease_seconds=lease_seconds,
             blocking=blocking,

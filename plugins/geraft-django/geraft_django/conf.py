@@ -19,15 +19,15 @@ from geraft.sites import SETTING_NAMES, HiddenText, Site, SiteSettings
 
 EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
 SETTING_FORMAT = 'GERAFT["{}"]'
-KEYS = (*SETTING_NAMES, "APP", "REAL_CACHE_IN_TESTS")
+KEYS = (*SETTING_NAMES, "APP", "REAL_CLUSTER_IN_TESTS")
 """The keys of the dict GERAFT. Besides the site settings, it has these two, which have no environment variables:
 
 - APP: The class of the replicated object or state machine, a function that creates it, or the dotted path of either,
   such as "shop.state.Shop". The default class holds the site's databases and caches. If you still need those, derive
   your class from Structures, and keep the name of the existing data (docs/data/structures.md#your-own-commands).
   Default: `Structures`.
-- REAL_CACHE_IN_TESTS: With True, the caches and sessions of the site's tests are in the real cluster, and not in
-  memory. Default: False.
+- REAL_CLUSTER_IN_TESTS: With True, the site's tests use the cluster of DIRECTORY instead of one in memory, for
+  everything but models. Default: False.
 """
 ALTERNATIVES = {"MEMBERS": "JOIN", "JOIN": "MEMBERS", "TLS_DIR": "SECRET"}
 
@@ -45,7 +45,7 @@ def read_settings() -> SiteSettings:
             near = get_close_matches(str(key).upper(), KEYS, 1)
             hint = f": did you mean {near[0]}?" if near else f"; there are {', '.join(KEYS)}"
             raise ImproperlyConfigured(f"GERAFT has no key {key!r}{hint}")
-    has_real_cache_in_tests()
+    has_real_cluster_in_tests()
     try:
         found = read_site_settings(_values_in_code(given), SETTING_FORMAT)
     except ConfigError as error:
@@ -58,11 +58,11 @@ def read_settings() -> SiteSettings:
     return found
 
 
-def has_real_cache_in_tests() -> bool:
-    """Return GERAFT["REAL_CACHE_IN_TESTS"]. Raises ImproperlyConfigured unless it is a boolean."""
-    is_real = _with_hidden_secret(getattr(settings, "GERAFT", None)).get("REAL_CACHE_IN_TESTS", False)
+def has_real_cluster_in_tests() -> bool:
+    """Return GERAFT["REAL_CLUSTER_IN_TESTS"]. Raises ImproperlyConfigured unless it is a boolean."""
+    is_real = _with_hidden_secret(getattr(settings, "GERAFT", None)).get("REAL_CLUSTER_IN_TESTS", False)
     if not isinstance(is_real, bool):
-        raise ImproperlyConfigured(f'GERAFT["REAL_CACHE_IN_TESTS"] must be True or False, not {is_real!r}')
+        raise ImproperlyConfigured(f'GERAFT["REAL_CLUSTER_IN_TESTS"] must be True or False, not {is_real!r}')
     return is_real
 
 

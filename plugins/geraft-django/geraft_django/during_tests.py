@@ -1,78 +1,77 @@
-"""Detects a run of the site's tests, and provides the cluster in memory for their caches and sessions."""
+"""Detects a run of the site's tests, and provides the cluster in memory that replaces the real one for them."""
 
 from __future__ import annotations
 
+import atexit
+import os
 import sys
 import time
+from contextlib import ExitStack
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from django.conf import Settings, UserSettingsHolder, settings
-
+from geraft.errors import ConfigError
 from geraft.threads.late_imports import late_import
-from geraft.threads.per_process import PerProcess
-from geraft_django import conf, opened
+from geraft_django import conf
 from geraft_django.options import check_structures_for
 
+if TYPE_CHECKING:
+    from geraft.web import Visits
 
-def site_of_caches() -> opened.OpenedSite:
-    """Return the OpenedSite for caches and sessions. During tests its store is in memory, also without the mixin."""
-    if not opened._in_tests and _are_caches_in_memory():
-        return _site_in_memory(_store_in_memory.get(), (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS))
-    return opened.opened_site()
+TEST_COMMANDS = ("test", "testserver")
 
-
-def are_tests_running() -> bool:
-    """Return whether a test runner has set the test environment up. A shell that does so has the real models."""
-    if getattr(sys.modules.get("django.test.runner"), "_worker_id", 0):
-        return True  # Django 5.2 sets no environment up in a worker of `test --parallel` that a fork server has started
-    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
-    return hasattr(state, "saved_data") and ("django.test.runner" in sys.modules or "pytest" in sys.modules)
+_is_loaded_for_tests = False
 
 
-def _are_caches_in_memory() -> bool:
-    """Return whether tests are running that have not asked for the real cluster."""
-    return are_tests_running() and not conf.has_real_cache_in_tests() and not _has_test_replaced_geraft()
+def note_loader(command: str) -> None:
+    """Record whether a test runner is loading the site. The runner sets the test environment up only after the code
+    of the apps has run, and pytest only after it has imported the tests.
 
-
-def _has_test_replaced_geraft() -> bool:
-    """Return whether override_settings(GERAFT=...) is in effect.
-
-    Each override is a layer on the earlier settings. The lowest layer of settings.configure() has the same class, but
-    lies on Django's module of defaults.
+    command: the management command for which Django loads the apps, or "".
     """
-    layer = settings._wrapped
-    while isinstance(below := getattr(layer, "default_settings", None), Settings | UserSettingsHolder):
-        if "GERAFT" in vars(layer):
-            return True
-        layer = below
-    return False
+    global _is_loaded_for_tests
+    # A real worker inherits the variable from a test that starts it, or imports the module with the site's tests.
+    is_pytest = "PYTEST_VERSION" in os.environ and "pytest_django" in sys.modules
+    _is_loaded_for_tests = is_pytest or command in TEST_COMMANDS
 
 
-def _make_store() -> Any:
+def is_cluster_in_memory() -> bool:
+    """Return whether tests are running that have not asked for the real cluster. Each use of the store calls this."""
+    is_testing = _is_loaded_for_tests or ("django.test.utils" in sys.modules and _has_runner_started())
+    return is_testing and not conf.has_real_cluster_in_tests()
+
+
+def _has_runner_started() -> bool:
+    """Return whether a test runner has set the test environment up. A shell that does so has the real models."""
+    runner = sys.modules.get("django.test.runner")
+    if runner is None and "pytest" not in sys.modules:
+        return False
+    if getattr(runner, "_worker_id", 0):
+        return True  # a worker of `test --parallel` loads the apps first, and in Django 5.2 may set no environment up
+    return hasattr(getattr(sys.modules["django.test.utils"], "_TestState", None), "saved_data")
+
+
+def open_in_memory(visits: Visits) -> Any:
+    """Return the object of a new cluster in memory. Like Django's LocMemCache, it keeps its data between tests."""
     with late_import():
         from geraft.frameworks.site_store import with_call_options
-        from geraft.testing.memory import MemoryCluster
+        from geraft.testing.memory_machine import site_cluster
 
-    app = conf.read_app()
+    given, app, stack = conf.read_settings(), conf.read_app(), ExitStack()
     check_structures_for(app)
-    cluster = MemoryCluster(app)
+    cluster = stack.enter_context(site_cluster(app))
+    owner = os.getpid()
+    atexit.register(lambda: stack.close() if os.getpid() == owner else None)  # not in a forked child
     # Tools that freeze time replace time.monotonic. Its jump at the end of a freeze would expire every item.
     cluster.run_by(partial(time.clock_gettime, time.CLOCK_MONOTONIC))
-    return with_call_options(conf.read_settings(), cluster.object(), cluster, None)
+    return with_call_options(given, cluster.object(), cluster, visits)
 
 
-_store_in_memory: PerProcess[Any] = PerProcess(_make_store)
-"""The object for caches and sessions during tests. Like Django's LocMemCache, it keeps its items between tests."""
-
-
-def _site_in_memory(store: Any, secret_keys: tuple[str, ...]) -> opened.OpenedSite:
-    """Return the OpenedSite of the store. A new one is created in a forked child, and if a test changes the keys."""
-    global _site
-    site = _site
-    if site is None or site.store is not store or site.secret_keys != secret_keys:
-        site = _site = opened.OpenedSite(store, secret_keys)
-    return site
-
-
-_site: opened.OpenedSite | None = None
+def refuse_site_directory(directory: str) -> None:
+    """Raise ConfigError if a test is about to reach the site's real node by its directory."""
+    directories = (os.path.realpath(site.directory) for site in conf.loaded_sites() if site.directory)
+    if is_cluster_in_memory() and directory and os.path.realpath(directory) in directories:
+        raise ConfigError(
+            f"tests must not use the site's real node in {directory}: if they need a node, set"
+            ' GERAFT["REAL_CLUSTER_IN_TESTS"] = True, with a DIRECTORY for tests'
+        )

@@ -13,7 +13,7 @@ import geraft
 from geraft.node.opener import mark_site_keys
 from geraft.threads.late_imports import late_import
 from geraft.web import SiteNames, Visits
-from geraft_django import conf, late
+from geraft_django import conf, during_tests, late
 from geraft_django.db import options
 from geraft_django.options import check_structures_for
 from geraft_django.serving import has_served
@@ -46,9 +46,14 @@ def _open() -> Any:
     return with_call_options(given, opened, node_in(opened), visits)
 
 
+def _open_in_memory() -> Any:
+    return during_tests.open_in_memory(visits)
+
+
 _opened: geraft.PerProcess[Any] = geraft.PerProcess(_open)
+_in_memory: geraft.PerProcess[Any] = geraft.PerProcess(_open_in_memory)
 _in_tests: list[Any] = []
-"""Stack of in-memory clusters that replace the real cluster during tests. The last one is in use."""
+"""Stack of the objects of GeraftTestMixin's clusters. The last one is in use."""
 
 
 @overload
@@ -71,7 +76,7 @@ def store(kind: type[Any] | None = None) -> Any:
 
     The first call in a process blocks until the node runs, or until the process that runs it is reached. So call this
     function where you need it, not while a module is imported. Raises ImproperlyConfigured, and the errors of
-    geraft.open.
+    geraft.open. While the site's tests run, the object is in the memory of the process.
     """
     found = any_store()
     is_node = not isinstance(found, geraft.ReplicatedObject)
@@ -86,7 +91,15 @@ def store(kind: type[Any] | None = None) -> Any:
 
 def any_store() -> Any:
     """Return the result of store(), whatever its class."""
-    return _in_tests[-1] if _in_tests else _opened.get()
+    held = store_of_tests()
+    return _opened.get() if held is None else held
+
+
+def store_of_tests() -> Any:
+    """Return the object in memory that replaces the site's cluster during tests; None if the real cluster is in use."""
+    if _in_tests:
+        return _in_tests[-1]
+    return _in_memory.get() if during_tests.is_cluster_in_memory() else None
 
 
 def site_node() -> Any:
@@ -118,7 +131,7 @@ def opened_site() -> OpenedSite:
     A new OpenedSite is created when the store or a secret key changes, for example in a forked child or a test.
     """
     global _site
-    site, held = _site, _in_tests[-1] if _in_tests else _opened.get()
+    site, held = _site, any_store()
     keys = (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
     if site is None or site.store is not held or site.secret_keys != keys:
         site = _site = OpenedSite(store(late.Structures), keys)
@@ -163,7 +176,8 @@ def _program() -> str:
 
 def forget_store() -> None:
     """Close the store in this process, for tests that change the setting. The next call opens it again."""
-    global _opened
+    global _opened, _in_memory
+    _in_memory = geraft.PerProcess(_open_in_memory)
     made, _opened = _opened.made(), geraft.PerProcess(_open)
     if made is not None:
         _node_in(made).stop()

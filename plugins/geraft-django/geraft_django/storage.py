@@ -28,9 +28,8 @@ from django.views.decorators.http import require_safe
 
 from geraft.db.upload_copies import COPIES_BYTES_MAX, UploadCopies
 from geraft.db.upload_names import fits, shortened
-from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads, uploads_of_site
+from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, uploads_of_site
 from geraft_django import late, opened
-from geraft_django.during_tests import are_tests_running
 
 logger = logging.getLogger("geraft.uploads")
 
@@ -73,9 +72,7 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 
     @property
     def uploads(self) -> Uploads:
-        """The files of this storage. Opens the site's store at the first use, except in tests."""
-        if are_tests_running() and not opened._in_tests:
-            return shared_uploads(None, self.database, self.bytes_max)
+        """The files of this storage. Opens the site's store at the first use."""
         return uploads_of_site(opened.store(late.Structures), self.database, self.bytes_max)
 
     def path(self, name: str) -> str:

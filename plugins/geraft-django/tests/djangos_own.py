@@ -20,17 +20,12 @@ USE_TZ = False
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 DATABASES = {name: {"ENGINE": "django.db.backends.sqlite3"} for name in ("default", "other")}
-GERAFT = {"DIRECTORY": os.environ.get("DIRECTORY_OF_THE_NODE", "/nowhere/n1"), "LISTEN": "127.0.0.1:7391"}
+GERAFT: dict[str, object] = {
+    "DIRECTORY": os.environ.get("DIRECTORY_OF_THE_NODE", "/nowhere/n1"),
+    "LISTEN": "127.0.0.1:7391",
+}
+GERAFT["REAL_CLUSTER_IN_TESTS"] = bool(os.environ.get("ON_A_NODE"))
 
-CLUSTER_IN_MEMORY = """
-from geraft.structures import Structures
-from geraft.testing.memory import MemoryCluster
-from geraft_django import opened
-
-cluster = MemoryCluster(Structures)
-cluster.run_by()
-opened._in_tests.append(cluster.object())
-"""
 CACHE_TESTS = """
 from cache.tests import BaseCacheTests, caches_setting_for_tests
 from django.test import TestCase, override_settings
@@ -51,16 +46,15 @@ class GeraftSessionTests(SessionTestsMixin, SimpleTestCase):
 
 def main() -> int:
     tests = Path(sys.argv[1]).resolve() / "tests"
-    on_a_node = sys.argv[2:] == ["--node"]
-    cluster = "" if on_a_node else CLUSTER_IN_MEMORY
-    (tests / "cache" / "tests_geraft.py").write_text(cluster + CACHE_TESTS)
-    (tests / "sessions_tests" / "tests_geraft.py").write_text(cluster + SESSION_TESTS)
+    (tests / "cache" / "tests_geraft.py").write_text(CACHE_TESTS)
+    (tests / "sessions_tests" / "tests_geraft.py").write_text(SESSION_TESTS)
     here = Path(__file__).resolve().parent
     path = os.pathsep.join(filter(None, [str(here), str(here.parent), os.environ.get("PYTHONPATH", "")]))
     labels = ["cache.tests_geraft", "sessions_tests.tests_geraft"]
     command = [sys.executable, "runtests.py", "--settings=djangos_own", "--parallel=1", *labels]
     with TemporaryDirectory() as directory:
         environment = {**os.environ, "PYTHONPATH": path, "DIRECTORY_OF_THE_NODE": f"{directory}/n1"}
+        environment["ON_A_NODE"] = "yes" if sys.argv[2:] == ["--node"] else ""
         return subprocess.call(command, cwd=tests, env=environment)
 
 

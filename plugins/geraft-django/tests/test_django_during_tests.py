@@ -1,4 +1,4 @@
-"""The site's own tests keep their caches and sessions away from the real cluster, unless they ask for it."""
+"""The site's own tests never reach its real cluster, unless they ask for it."""
 
 from __future__ import annotations
 
@@ -20,61 +20,142 @@ from geraft_django.test import GeraftTestMixin
 
 from geraft.testing.cluster import free_addresses, wait_until
 
-Manage = Callable[..., str]
+Python = Callable[..., str]
 
 SETTINGS = """
 import os
 
 SECRET_KEY = "for this test"
-INSTALLED_APPS = ["geraft_django"]
+INSTALLED_APPS = ["geraft_django", "early.Early"]
+DATABASES = {"default": {"ENGINE": "geraft_django.db"}}
 CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
 SESSION_ENGINE = "geraft_django.sessions"
-GERAFT = {"DIRECTORY": os.path.abspath("n1"), "LISTEN": os.environ["ADDRESS"]}
-GERAFT["REAL_CACHE_IN_TESTS"] = "REAL" in os.environ
+STORAGES = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}}
+TASKS = {"default": {"BACKEND": "geraft_django.tasks.GeraftTasks"}}
+GERAFT = {"REAL_CLUSTER_IN_TESTS": "REAL" in os.environ}
 """
-TESTS = """
-from django.conf import settings
-from django.core.cache import cache
-from django.test import SimpleTestCase, override_settings
+EARLY = """
+from contextlib import suppress
+from django.apps import AppConfig
+from django.db import OperationalError, connection
 from geraft_django import store
 
+class Early(AppConfig):
+    name = "early"
+
+    def ready(self):
+        store().dict("starts")["any"] = True
+        with suppress(OperationalError):
+            connection.cursor().execute("SELECT 1")
+"""
+TESTS = """
+import os
+import django
+import geraft.db
+import geraft_jobs.celery
+from celery import Celery
+from django.conf import settings
+from django.core.cache import cache
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from django.core.management import call_command
+from django.test import SimpleTestCase, override_settings
+from geraft.db.url_nodes import UrlNode
+from geraft.errors import ConfigError
+from geraft_django import store
+from geraft_django.test import GeraftTestMixin
+
+store().dict("imports")["any"] = True
+DIRECTORY = os.environ.get("GERAFT_DIRECTORY", "/nowhere")
+celery = Celery("shop", broker=f"geraft://{DIRECTORY}", backend=f"geraft://{DIRECTORY}")
+
+def close_account():
+    pass
+
+by_variable = geraft_jobs.task(close_account)
+by_store = geraft_jobs.Tasks("geraft_django:store", name="shop").task(close_account)
+if django.VERSION >= (6,):
+    from django.tasks import task
+
+    @task
+    def send_mail():
+        pass
+
 class Plain(SimpleTestCase):
-    def test_cache_lock_and_session(self):
+    def test_everything(self):
         with cache.lock("prices"), override_settings(TIME_ZONE="UTC"):
             cache.set("price", 1)
         session = self.client.session
         session["name"] = "ann"
         session.save()
         self.assertEqual((cache.get("price"), self.client.session["name"]), (1, "ann"))
+        self.assertTrue(default_storage.exists(default_storage.save("a", ContentFile("a"))))
+        for run, name in (by_variable.later(), "tasks"), (by_store.later(), "shop"):
+            self.assertIn(run.id, store().dict(f"{name}:pending-runs"))
+        if django.VERSION >= (6,):
+            send_mail.enqueue()
 
 class Second(Plain):
-    pass
+    def test_celery(self):
+        self.assertEqual(celery.send_task("close").state, "PENDING")
+        self.assertIn("kombu queue celery", store().names())
 
-@override_settings(GERAFT=settings.GERAFT)
+@override_settings(GERAFT={**settings.GERAFT, "TIMEOUT_SECONDS": 20})
 class Overridden(Plain):
     pass
 
-class WithStore(Plain):
-    def setUp(self):
-        store().counter("tests").add()
+class Mixed(GeraftTestMixin, Plain):
+    pass
+
+class Refused(SimpleTestCase):
+    def test_what_needs_a_node(self):
+        ways = [lambda: geraft.db.connect(store())]
+        if "GERAFT_DIRECTORY" in os.environ:
+            ways += [lambda: call_command("geraft", "status"), UrlNode(DIRECTORY, "geraft.structures:Structures").get]
+        for way in ways:
+            self.assertRaisesMessage(ConfigError, "REAL_CLUSTER_IN_TESTS", way)
 """
 REPORT = """
 from django.core.cache import cache
+from django.core.files.storage import default_storage
 from geraft_django import store
-print(cache.get("price"), len(store().cache("django cache sessions")), store().counter("tests").value)
+sizes = [len(store().cache("django cache sessions")), len(store().dict("tasks:pending-runs"))]
+print(cache.get("price"), default_storage.exists("a"), *sizes)
+"""
+MACHINE = """
+import geraft
+from django.test import SimpleTestCase
+from geraft_django import store
+
+class Echo(geraft.SimpleRaftApp):
+    def process_write(self, request, index): return request
+    def process_read(self, request): return request
+    def snapshot(self): return b""
+    def restore(self, snapshot): pass
+
+class Tests(SimpleTestCase):
+    def test_command(self):
+        self.assertEqual(store(Echo).apply(b"tea"), b"tea")
 """
 
 
 @pytest.fixture
-def manage(tmp_path: Path) -> Manage:
-    (tmp_path / "settings.py").write_text(SETTINGS)
-    (tmp_path / "shop.py").write_text(TESTS)
-    environment = os.environ | {"DJANGO_SETTINGS_MODULE": "settings", "ADDRESS": free_addresses(1)[0]}
+def python(tmp_path: Path) -> Python:
+    """Run Python in a site whose empty data directory is tmp_path/n1."""
+    for needed in ("apsw", "celery", "geraft_jobs"):
+        pytest.importorskip(needed)
+    code = tmp_path / "code"
+    code.mkdir()
+    (tmp_path / "n1").mkdir()
+    for name, text in {"settings": SETTINGS, "early": EARLY, "shop": TESTS, "machine": MACHINE}.items():
+        (code / f"{name}.py").write_text(text)
+    site = {"GERAFT_DIRECTORY": str(tmp_path / "n1"), "GERAFT_LISTEN": free_addresses(1)[0]}
+    environment = os.environ | site | {"DJANGO_SETTINGS_MODULE": "settings"}
 
     def run(*arguments: str, **variables: str) -> str:
-        command = [sys.executable, "-m", "django", *arguments]
+        given = {name: value for name, value in (environment | variables).items() if value}
         done = subprocess.run(
-            command, cwd=tmp_path, env=environment | variables, capture_output=True, text=True, timeout=300, check=False
+            [sys.executable, *arguments], cwd=code, env=given, capture_output=True, text=True, timeout=300, check=False
         )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
@@ -84,21 +165,45 @@ def manage(tmp_path: Path) -> Manage:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
-def test_tests_with_a_cache_and_sessions_start_no_node(manage: Manage, tmp_path: Path, processes: int) -> None:
-    manage("test", "shop.Plain", "shop.Second", f"--parallel={processes}")
-    assert not (tmp_path / "n1").exists()
+def test_tests_start_no_node(python: Python, tmp_path: Path, processes: int) -> None:
+    python("-m", "django", "test", "shop", f"--parallel={processes}")
+    assert os.listdir(tmp_path / "n1") == []
+
+
+@pytest.mark.slow
+def test_tests_of_pytest_django_start_no_node(python: Python, tmp_path: Path) -> None:
+    (tmp_path / "code" / "pytest_django.py").write_text("import django; django.setup()")  # as the plugin does
+    python("-m", "pytest", "-p", "pytest_django", "shop.py", PYTEST_VERSION="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    assert os.listdir(tmp_path / "n1") == []
+
+
+@pytest.mark.slow
+def test_tests_of_a_state_machine_start_no_node(python: Python, tmp_path: Path) -> None:
+    (tmp_path / "code" / "settings.py").write_text(
+        'INSTALLED_APPS, GERAFT = ["geraft_django"], {"APP": "machine.Echo"}'
+    )
+    python("-m", "django", "test", "machine")
+    assert os.listdir(tmp_path / "n1") == []
+
+
+@pytest.mark.slow
+def test_real_cluster_gets_the_data_of_tests_that_ask_for_it(python: Python) -> None:
+    python("-m", "django", "test", "shop.Plain", REAL="1")
+    assert python("-m", "django", "shell", "--command", REPORT).splitlines()[-1] == "1 True 1 1"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("case", "variables", "expected"),
-    [("Overridden", {}, "1 1 0"), ("Plain", {"REAL": "1"}, "1 1 0"), ("WithStore", {}, "None 0 1")],
+    ("modules", "variables"),
+    [("pytest, django.test.runner", {}), ("pytest, pytest_django", {"PYTEST_VERSION": ""})],
+    ids=["started by a test", "imports the tests"],
 )
-def test_real_cluster_gets_only_what_the_tests_ask_for(
-    manage: Manage, case: str, variables: dict[str, str], expected: str
+def test_worker_is_not_taken_for_a_test(
+    python: Python, tmp_path: Path, modules: str, variables: dict[str, str]
 ) -> None:
-    manage("test", f"shop.{case}", **variables)
-    assert manage("shell", "--command", REPORT).splitlines()[-1] == expected
+    (tmp_path / "code" / "pytest_django.py").touch()
+    python("-c", f"import {modules}, django; django.setup()", "test", **variables)
+    assert os.listdir(tmp_path / "n1") != []
 
 
 @pytest.fixture
@@ -130,7 +235,14 @@ def test_mixin_keeps_its_own_cluster_and_clock(test_environment: None) -> None:
     assert cache.get("price") == 1
 
 
-def test_setting_for_the_real_cache_must_be_a_boolean() -> None:
-    with override_settings(GERAFT={"DIRECTORY": "/srv/n1", "REAL_CACHE_IN_TESTS": "false"}):
+@pytest.mark.parametrize(
+    ("key", "message"),
+    [
+        ("REAL_CLUSTER_IN_TESTS", "GERAFT[\"REAL_CLUSTER_IN_TESTS\"] must be True or False, not 'false'"),
+        ("REAL_CACHE_IN_TESTS", "GERAFT has no key 'REAL_CACHE_IN_TESTS': did you mean REAL_CLUSTER_IN_TESTS?"),
+    ],
+)
+def test_wrong_setting_for_the_real_cluster_is_reported(key: str, message: str) -> None:
+    with override_settings(GERAFT={"DIRECTORY": "/srv/n1", key: "false"}):
         (error,) = run_checks(tags=["geraft"])
-    assert error.msg == "GERAFT[\"REAL_CACHE_IN_TESTS\"] must be True or False, not 'false'"
+    assert error.msg == message

@@ -22,8 +22,7 @@ from geraft.settings.reader import site_variables
 from geraft.settings.url_sites import read_url_settings, site_of_url
 from geraft.sites import SiteSettings, read_setting
 from geraft.structures import Structures
-from geraft.threads.per_process import ProcessLocal
-from geraft_jobs.stores import for_schedulers, store_of
+from geraft_jobs.stores import ClusterLocal, for_schedulers, store_of, store_of_tests
 
 log = logging.getLogger(__name__)
 
@@ -84,12 +83,12 @@ class Place(NamedTuple):
     tls: str = ""
 
     def open(self, attach_seconds: float = OPEN_SECONDS) -> Structures:
-        """Open and return the store.
+        """Open and return the store. During the tests of a Django site, every URL leads to its cluster in memory.
 
         attach_seconds: the time limit for finding the node. It applies only if this process never runs the node itself.
         """
-        if self.store is not None:
-            return store_of(self.store).get()
+        if (given := store_of_tests() if self.store is None else self.store) is not None:
+            return store_of(given).get()
         if self.seeds:
             client = geraft.Client(self.seeds, CALL_SECONDS, exactly_once=True, tls=self.tls or None)
             return for_schedulers(Structures.over(client))
@@ -105,13 +104,13 @@ class Place(NamedTuple):
         return for_schedulers(opened).with_options(timeout_seconds=CALL_SECONDS)
 
 
-_opened: dict[Place, ProcessLocal[Structures]] = {}
+_opened: dict[Place, ClusterLocal[Structures]] = {}
 
 
 def store_at(place: Place, attach_seconds: float = OPEN_SECONDS) -> Structures:
     """Return the store for this cluster location. All connections of a process share it, and each process opens it
     at its first use."""
-    return _opened.setdefault(place, ProcessLocal()).get(lambda: place.open(attach_seconds))
+    return _opened.setdefault(place, ClusterLocal()).get(lambda: place.open(attach_seconds))
 
 
 def _split_url(url: str) -> SplitResult:

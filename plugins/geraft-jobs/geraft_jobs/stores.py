@@ -6,12 +6,42 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pkgutil import resolve_name
+from typing import Any
 
 from geraft import PerProcess
 from geraft.errors import ConfigError
+from geraft.sites import STORES_OF_TESTS
 from geraft.structures import Structures
+from geraft.threads.per_process import ProcessLocal
 
 Given = Structures | Callable[[], Structures] | str
+
+
+def store_of_tests() -> Any:
+    """Return the object in memory that replaces the cluster while the tests of a site run; None at other times."""
+    for find in STORES_OF_TESTS:
+        if (held := find()) is not None:
+            return held
+    return None
+
+
+class ClusterLocal[T](ProcessLocal[T]):
+    """A ProcessLocal that makes its object again when the tests of a site replace the cluster."""
+
+    _replacement: Any = None
+
+    def get(self, make: Callable[[], T]) -> T:
+        if (held := store_of_tests()) is not self._replacement:
+            self._replacement, self._made = held, None
+        return super().get(make)
+
+
+class PerCluster[T](PerProcess[T]):
+    """A PerProcess that keeps its object in a ClusterLocal."""
+
+    def __init__(self, make: Callable[[], T]) -> None:
+        super().__init__(make)
+        self._local = ClusterLocal()
 
 
 def store_of(given: Given) -> PerProcess[Structures]:
@@ -41,7 +71,7 @@ def store_of(given: Given) -> PerProcess[Structures]:
             raise ConfigError(f"the store must be the result of geraft.open(directory, Structures), not {found!r}")
         return for_schedulers(found)
 
-    return PerProcess(find)
+    return PerCluster(find)
 
 
 def for_schedulers(store: Structures) -> Structures:

@@ -17,9 +17,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta, tzinfo
 from functools import update_wrapper
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overload
 
-from geraft import PerProcess
 from geraft.common.signatures import signature_of
 from geraft.errors import ConfigError
 from geraft.structures import Once, Queue, Structures, Worker
@@ -30,7 +29,7 @@ from geraft_jobs.places import place_of, store_at
 from geraft_jobs.records import FAILED_MAX, LEASE_SECONDS, NAME, RESULT_SECONDS, RESULTS_SUFFIX, Records, new_call
 from geraft_jobs.running import TaskContext, TaskWorker
 from geraft_jobs.runs import Run
-from geraft_jobs.stores import Given, store_of
+from geraft_jobs.stores import Given, PerCluster, store_of, store_of_tests
 
 if TYPE_CHECKING:
     from geraft_jobs.immediate import Immediate
@@ -152,8 +151,8 @@ class Tasks:
 
     def use(self, store: Given | None) -> None:
         """Use this store for the tasks from now on. Call it before the first task is queued."""
-        found = PerProcess(store_of_environment) if store is None else store_of(store)
-        self._records = PerProcess(lambda: Records(found.get(), *self._settings))
+        found = store_of(store_of_environment if store is None else store)
+        self._records = PerCluster(lambda: Records(found.get(), *self._settings))
 
     @property
     def records(self) -> Records:
@@ -311,6 +310,8 @@ def _checked_limit(given: Duration | None) -> float | None:
 
 def store_of_environment() -> Structures:
     """Return the store in the directory that GERAFT_DIRECTORY names. Raises ConfigError."""
+    if (held := store_of_tests()) is not None:
+        return cast(Structures, held)
     directory = os.environ.get("GERAFT_DIRECTORY")
     if not directory:
         raise ConfigError(

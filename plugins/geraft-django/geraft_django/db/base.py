@@ -21,7 +21,7 @@ from geraft.calls.web_requests import present_request
 from geraft.errors import GeraftError
 from geraft.sites import consistency_of_databases
 from geraft.threads.late_imports import late_import
-from geraft_django import conf
+from geraft_django import conf, during_tests
 from geraft_django.db import options
 from geraft_django.db.client import DatabaseClient
 from geraft_django.db.creation import DatabaseCreation
@@ -152,6 +152,11 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
 
     def store(self) -> Structures:
         """Return the site's store, which is opened at its first use."""
+        if during_tests.is_cluster_in_memory():
+            raise sqlite3.OperationalError(
+                f"tests must not use the real database {self.alias!r}, and its test database does not exist at this"
+                " point: move the query into a TestCase that uses this database"
+            )
         try:
             store = geraft_django.opened.store(geraft.ReplicatedObject)
         except GeraftError as error:  # makemigrations, for one, continues after this class of error

@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand
 from geraft.admin.early_command import EarlyCommand
 from geraft.errors import ConfigError
 from geraft.sites import BEFORE_OPEN
-from geraft_django import conf
+from geraft_django import conf, during_tests
 
 _early: EarlyCommand | None = None
 """The command for which Django has loaded the apps in this process."""
@@ -43,17 +43,24 @@ class Command(BaseCommand):  # type: ignore[misc]
         _geraft(list(args), standalone_mode=False)
 
 
-def run_before_first_query() -> None:
-    """If Django is loading the apps for `manage.py geraft`, run that command as soon as an app would open the node."""
-    global _early
+def management_arguments() -> list[str]:
+    """Return the management command in which the caller runs, followed by its arguments; [] if there is none."""
     # sys.argv would not do: it may be that of another program, and manage.py may pass other arguments.
     calls = (frame for frame, _ in walk_stack(sys._getframe()) if frame.f_code is ManagementUtility.execute.__code__)
-    argv: list[str] = next((frame.f_locals["self"].argv for frame in calls), [])
-    if argv[1:2] == ["geraft"] and _early is None:
+    return next((frame.f_locals["self"].argv[1:] for frame in calls), [])
+
+
+def run_before_first_query(arguments: list[str]) -> None:
+    """If Django is loading the apps for `manage.py geraft`, run that command as soon as an app would open the node.
+
+    arguments: the result of management_arguments().
+    """
+    global _early
+    if arguments[:1] == ["geraft"] and _early is None:
         from geraft.cli import is_verb_of_plugin
 
-        if not is_verb_of_plugin(argv[2:]):
-            _early = EarlyCommand(conf.SETTING_FORMAT, argv[2:], lambda _: _run_and_exit(argv[2:]))
+        if not is_verb_of_plugin(arguments[1:]):
+            _early = EarlyCommand(conf.SETTING_FORMAT, arguments[1:], lambda _: _run_and_exit(arguments[1:]))
             BEFORE_OPEN.append(_early.before_open)
 
 
@@ -69,8 +76,10 @@ def _geraft(arguments: list[str], *, standalone_mode: bool) -> None:
     from geraft_django.opened import names_in
     from geraft_django.own_databases import databases_of_models
 
+    site = conf.site_of(conf.read_settings())
+    during_tests.refuse_site_directory(site.directory)
     run_for_site(
-        conf.site_of(conf.read_settings()),
+        site,
         arguments,
         databases=databases_of_models(),
         names_in=names_in,
