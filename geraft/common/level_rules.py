@@ -76,6 +76,8 @@ class Rules:
         """The state has the name of the cluster's app."""
         self.summed_replies = level >= 8
         """The state has a checksum of the replies of a user's state machine."""
+        self.cache_drops_small_items = level >= 8
+        """A cache's limit in bytes counts an overhead for each item, and also drops small items."""
 
 
 RULES = tuple(Rules(level) for level in range(FEATURE_LEVEL + 1))

@@ -142,9 +142,6 @@ def _write(fills: list[Fill]) -> None:
             _write(fills[half:])
         else:
             log_too_large(fills[0].key, error)
-        return
-    for cache, items in by_cache.items():
-        cache._warn_if_full(len(items))
 
 
 def begin_fills(method: str | None) -> RequestFills | None:

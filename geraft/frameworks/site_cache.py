@@ -1,29 +1,22 @@
 """SiteCache: the replicated cache behind the cache backends, sessions and rate limits of a site. It extends Cache with
-exactly-once writes, the handling of values that are too large, and a warning when the cache is nearly full.
+exactly-once writes, and the handling of values that are too large.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from geraft.common.logs import Logger
-from geraft.errors import CommandTooLarge, GeraftError
+from geraft.errors import CommandTooLarge
 from geraft.frameworks.cache_reader import CacheReader
 from geraft.security.signed_pickles import begin_of
 from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import with_repeated_writes
 
 log = Logger(__name__)
-
-NEARLY_FULL = 0.9
-"""The fraction of its limit at which a cache is reported. A full cache drops a third of its items at once, so a check
-would hardly ever find it at the limit."""
-ITEMS_PER_CHECK = 50
-"""The number of items that a process writes between two checks of the cache's size."""
 
 
 def log_too_large(key: str, error: CommandTooLarge) -> None:
@@ -36,7 +29,6 @@ class SiteCache(Cache[Any]):
     With the consistency "lease", the process keeps the values that it has read (kept_values.py).
 
     bytes_max: the limit in bytes.
-    limit_setting: the name of the framework's setting for maxsize, for the warning about a full cache.
     on_too_large: a function that gets the key of each value that is too large to be stored. It may raise the error.
     """
 
@@ -48,14 +40,10 @@ class SiteCache(Cache[Any]):
         *,
         cull_frequency: int = 3,
         bytes_max: int = 0,
-        limit_setting: str = "maxsize",
         on_too_large: Callable[[str, CommandTooLarge], None] = log_too_large,
     ) -> None:
         super().__init__(with_repeated_writes(store), name, maxsize, cull_frequency=cull_frequency, bytes_max=bytes_max)
-        self._limit_setting = limit_setting
         self._on_too_large = on_too_large
-        self._unchecked_items = 0
-        self._has_warned = False
         self._reader = CacheReader(store, name)
 
     def get(self, key: Any, default: Any = None) -> Any:
@@ -97,36 +85,15 @@ class SiteCache(Cache[Any]):
             self._on_too_large(key, error)
             self.delete(key)
             return [key]
-        self._warn_if_full(len(items))
         return []
 
     def add(self, key: Any, value: Any, *, ttl_seconds: float | None = None) -> bool:
         """Set a missing key, unless the value is too large. Return whether it was set."""
         try:
-            is_added = super().add(key, value, ttl_seconds=ttl_seconds)
+            return super().add(key, value, ttl_seconds=ttl_seconds)
         except CommandTooLarge as error:
             self._on_too_large(key, error)
             return False
-        self._warn_if_full(1)
-        return is_added
-
-    def _warn_if_full(self, written_items: int) -> None:
-        self._unchecked_items += written_items
-        if not self.maxsize or self._has_warned or self._unchecked_items < ITEMS_PER_CHECK:
-            return
-        self._unchecked_items = 0
-        with suppress(GeraftError):  # the write has succeeded
-            count = len(Cache(self.store.with_options(consistency="stale"), self.name))
-            if count >= NEARLY_FULL * self.maxsize:
-                self._has_warned = True
-                log.warning(
-                    "the cache %r holds %d of at most %d items. A full cache drops its oldest items, even sessions and"
-                    " other items that are in use: raise %s, or set it to 0 for no limit",
-                    self.name,
-                    count,
-                    self.maxsize,
-                    self._limit_setting,
-                )
 
 
 def add_up(cache: Cache[Any], key: str, amount: int, ttl_seconds: float | None) -> int:

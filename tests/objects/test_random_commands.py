@@ -17,6 +17,7 @@ import pytest
 
 import geraft
 from geraft.app import LogTime
+from geraft.common.level_rules import RULES
 from geraft.common.versions import FEATURE_LEVEL, OUTCOMES_LEVEL
 from geraft.errors import CommandFailed, ReadFailed, Refused
 from geraft.objects.app import ObjectApp
@@ -266,6 +267,11 @@ def answer_of(run: Callable[..., Any], *arguments: Any) -> bytes | type[Exceptio
         return Refused
     except CommandFailed, ValueError:
         return CommandFailed
+
+
+@pytest.fixture(autouse=True)
+def caches_of_both_levels_agree(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RULES[OUTCOMES_LEVEL - 1], "cache_drops_small_items", True)
 
 
 class Trial:

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import math
 from dataclasses import field, make_dataclass
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
 import geraft
 from geraft.calls.waiting_writes import end_waiting
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.frameworks.fills import FillingCache, begin_fills
 from geraft.objects.methods import command
 from geraft.structures import Cache, Structures
-from geraft.structures.collections.cache_sizes import item_bytes
+from geraft.structures.collections.cache_sizes import OVERHEAD_BYTES, SHRINK_BYTES_MAX, item_bytes
 from geraft.testing.memory import MemoryCluster
 
-PAGE = bytes(9999)
-"""With a key of one character, this value makes an item of 10,000 bytes."""
+PAGE = bytes(9999 - OVERHEAD_BYTES)
+"""With a key of one character, this value makes an item that counts as 10,000 bytes."""
 
 
 def keys_of(cache: Cache[Any]) -> str:
@@ -35,8 +37,43 @@ def test_oldest_large_items_are_dropped_until_the_rest_fits(store: Structures) -
     assert keys_of(pages) == "de"
 
 
-def test_items_of_up_to_4_kib_count_but_stay(store: Structures) -> None:
-    pages: Cache[Any] = store.cache("pages", bytes_max=20_000)
+@pytest.mark.parametrize("value", [None, bytes(100), bytes(3500), bytes(5000)], ids=range(4))
+@pytest.mark.parametrize("key_of", [str, lambda number: ("x" * 500, number)], ids=["text", "tuple"])
+def test_limit_holds_whatever_the_size_of_the_items(store: Structures, key_of: Any, value: Any) -> None:
+    pages: Cache[Any] = store.cache("pages", bytes_max=100_000)
+    keys = [key_of(number) for number in range(1000, 1400)]
+    for key in keys[:100]:
+        pages.set(key, value)
+    pages.set_many(dict.fromkeys(keys[100:], value))
+    size_bytes = len(str(keys[0])) + len(value or b"") + OVERHEAD_BYTES
+    assert 90_000 < len(pages) * size_bytes <= 100_000
+    assert list(pages.get_many(keys)) == keys[-len(pages) :]
+
+
+def test_small_items_outlast_large_ones_while_these_fill_the_cache(store: Structures) -> None:
+    pages: Cache[Any] = store.cache("pages", bytes_max=31_000)
+    pages.set("1", 1)
+    for key in "abcdef":
+        pages.set(key, PAGE)
+    assert keys_of(pages) == "1def"
+
+
+def test_cache_of_level_7_shrinks_to_its_limit_in_short_steps() -> None:
+    older, cluster = MemoryCluster(Structures, feature_level=7), MemoryCluster(Structures)
+    older.object().cache("pages", bytes_max=100_000).set_many({str(number): 1 for number in range(5000)})
+    cluster.app.restore(older.app.snapshot())
+    cluster.app.feature_level_raised(FEATURE_LEVEL)
+    pages = cluster.object().cache("pages", bytes_max=100_000)
+    counts = [len(pages)]
+    for number in range(10):
+        pages.set(f"new {number}", 1)
+        counts.append(len(pages))
+    assert counts[0] == 5000 and 0 < counts[-1] <= 100_000 // OVERHEAD_BYTES
+    assert max(before - after for before, after in pairwise(counts)) <= SHRINK_BYTES_MAX // OVERHEAD_BYTES + 1
+
+
+def test_items_of_up_to_4_kib_count_but_stay_at_level_7() -> None:
+    pages: Cache[Any] = MemoryCluster(Structures, feature_level=7).object().cache("pages", bytes_max=20_000)
     pages.set_many({"1": 1, "2": bytes(4095), "a": bytes(4096), "b": PAGE})
     assert keys_of(pages) == "12ab"
     pages.set_many(dict.fromkeys("3456789", bytes(4095)))
@@ -70,7 +107,7 @@ def test_deleted_and_expired_items_leave_room(cluster: Any, store: Structures) -
 
 def restore(cluster: MemoryCluster[Any]) -> None:
     cluster.app.restore(cluster.app.snapshot())
-    cluster.app.feature_level_raised(7)
+    cluster.app.feature_level_raised(FEATURE_LEVEL)
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
@@ -90,18 +127,18 @@ def test_items_that_were_written_without_a_limit_neither_count_nor_are_dropped(i
 
 def test_fill_that_comes_too_late_leaves_the_item_without_a_limit(store: Structures) -> None:
     store.cache("pages").set("A", PAGE)
-    store.cache_fill_limited("pages", [(key, PAGE, 0, 0) for key in "Aabc"], 0, 3, 20_000, [10_000] * 4)
+    store.cache_fill_limited("pages", [(key, PAGE, 0, 0) for key in "Aabc"], 0, 3, 20_000, [len(PAGE) + 1] * 4)
     assert keys_of(store.cache("pages")) == "Abc"
 
 
 def test_sizes_of_many_items_are_restored_as_they_were_when_the_snapshot_began() -> None:
     cluster, other = MemoryCluster(Structures), MemoryCluster(Structures)
-    writes = [dict.fromkeys(range(start, start + 1500), bytes(5000)) for start in (0, 1000)]
+    writes = [dict.fromkeys(range(start, start + 1500), bytes(4597)) for start in (0, 1000)]
     cluster.object().cache("pages", bytes_max=10_000_000).set_many(writes[0])
     complete = cluster.app.begin_snapshot()
     cluster.object().cache("pages", bytes_max=10_000_000).set_many(writes[1])
     other.app.restore(b"".join(complete()))
-    other.app.feature_level_raised(7)
+    other.app.feature_level_raised(FEATURE_LEVEL)
     other.object().cache("pages", bytes_max=10_000_000).set_many(writes[1])
     for one in (cluster, other):
         assert list(one.object().cache("pages").get_many(range(2500))) == list(range(500, 2500))
@@ -192,7 +229,7 @@ def test_node_with_a_changed_dataclass_drops_the_same_items(change: str, monkeyp
     older, newer = MemoryCluster(Structures), MemoryCluster(Structures)
     log, apply = [], older.apply
     monkeypatch.setattr(older, "apply", lambda request, *_: log.append(request) or apply(request))
-    pages = older.object().cache("pages", bytes_max=3 * item_bytes("a", page))
+    pages = older.object().cache("pages", bytes_max=3 * (item_bytes("a", page) + OVERHEAD_BYTES))
     pages.set_many(dict.fromkeys("abc", page))
     pages.add("d", page)
     register_page(*DEPLOYED_FIELDS[change]())

@@ -238,7 +238,7 @@ OVERFLOWS = {
     ],
     "set beside a refused size": [
         encode("cache_set_limited", CACHE, {"c": LARGE}, 0, 0, 3, 12_000, [5001]),
-        encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 12_000, [-5001]),
+        encode("cache_set_limited", CACHE, {"d": 1}, 0, 0, 3, 12_000, [-6001]),
     ],
 }
 
@@ -260,9 +260,18 @@ def test_rule_37_large_item_is_dropped_by_a_pending_write_of_another_key() -> No
         assert (model.get("e"), model.get("a")) == ({}, {}), name
 
 
+def test_rule_37_small_item_is_dropped_by_a_pending_write_of_another_key() -> None:
+    model = LeaseHolder()
+    model.write("cache_set_limited", {"a": 1, "b": 1}, 0, 0, 3, 1000, [2, 2])
+    assert model.get("a") == {"a": 1}
+    model.append(encode("cache_set_limited", CACHE, {"c": 1}, 0, 0, 3, 1000, [2]))
+    model.commit()
+    assert (model.get("e"), model.get("a")) == ({}, {})
+
+
 def test_read_passes_a_pending_write_that_fits_into_the_limit_in_bytes() -> None:
     model = worker_with_large_items()
-    model.append(encode("cache_set_limited", CACHE, {"c": bytes(1000)}, 0, 0, 3, 12_000, [1001]))
+    model.append(encode("cache_set_limited", CACHE, {"c": bytes(300)}, 0, 0, 3, 12_000, [301]))
     assert model.read_past(encode("cache_get", CACHE, ["a"])) is not None
     model.append(encode("cache_set_limited", CACHE, {"c": 1}, 0, 0, 3, 12_000, ["wrong"]))
     assert model.read_past(encode("cache_get", CACHE, ["a"])) is None

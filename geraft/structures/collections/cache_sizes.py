@@ -20,23 +20,32 @@ from geraft.replicated.layered_dict import seeded
 from geraft.structures.base.copies import is_old_call
 
 SMALL_ITEM_BYTES = 4096
-"""Maximum size of an item that the limit in bytes never drops, because it may be a session or a counter."""
+"""Maximum size of a small item. Large items are dropped first, because a small one may be a counter or a flag."""
 LARGE_SHARE_DIVISOR = 4
-"""Large items may always take the limit divided by this number. Otherwise many small items would leave no room."""
+"""Large items are dropped first only while they take more than the limit divided by this number."""
+OVERHEAD_BYTES = 400
+"""What each item counts in addition to its size: about the memory of its objects, dict entries and deadline."""
+SPARE_DIVISOR = 256
+"""A cache that drops small items frees this fraction of its limit in addition, so that few writes have to drop any."""
+SHRINK_BYTES_MAX = 256 * 1024
+"""How much more a write may drop than it adds. A cache far above its limit shrinks in many short steps."""
 
 
 def item_bytes(key: Any, value: Any) -> int:
-    """Return the size of an item: the length of a text or bytes key, plus the size of the serialised value.
+    """Return the size of an item's key and value.
 
-    Old calls of a subclass run this on each node, so the result must not change.
+    Old calls of a subclass run this on each node, so their result must not change: they count only text and bytes keys.
     """
-    key_bytes = len(key) if isinstance(key, (str, bytes)) else 0
-    if type(value) is bytes:
-        return key_bytes + len(value)
+    if isinstance(key, (str, bytes)):
+        return len(key) + _packed_bytes(value)
+    return _packed_bytes(value) + (0 if is_old_call.get() else _packed_bytes(key))
+
+
+def _packed_bytes(value: Any) -> int:
     try:
-        return key_bytes + len(pack(value))
+        return len(value if type(value) is bytes else pack(value))
     except Unserializable:  # the call reports it, unless a command of a subclass still changes the value
-        return key_bytes
+        return 0
 
 
 def measure_items(items: Mapping[Any, Any]) -> list[int]:
@@ -78,13 +87,14 @@ class SizeTotals:
         if size_bytes > SMALL_ITEM_BYTES:
             self.large_bytes -= self.large.pop(key)
 
-    def oldest_large(self, bytes_max: int) -> list[Any]:
-        """Return the keys of the oldest large items that exceed this limit, but never the newest one."""
-        excess_bytes = min(self.total_bytes - bytes_max, self.large_bytes - bytes_max // LARGE_SHARE_DIVISOR)
+    def oldest_large(self, excess_bytes: int, bytes_max: int, overhead_bytes: int) -> list[Any]:
+        """Return the keys of the oldest large items that take excess_bytes, or that exceed their share of the limit if
+        that is less. The newest one is never among them."""
+        excess_bytes = min(excess_bytes, self.large_bytes - bytes_max // LARGE_SHARE_DIVISOR)
         keys = []
         for key in islice(self.large, max(len(self.large) - 1, 0)):
             if excess_bytes <= 0:
                 break
             keys.append(key)
-            excess_bytes -= self.large[key]
+            excess_bytes -= self.large[key] + overhead_bytes
         return keys

@@ -18,7 +18,14 @@ from geraft.structures.base.handle import StructureHandle, call_store, checked_k
 from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.structures.collections.cache_answer import CHANGED_CHARACTERS_MAX, CacheAnswer
-from geraft.structures.collections.cache_sizes import SizeTotals, are_sizes, measure_items
+from geraft.structures.collections.cache_sizes import (
+    OVERHEAD_BYTES,
+    SHRINK_BYTES_MAX,
+    SPARE_DIVISOR,
+    SizeTotals,
+    are_sizes,
+    measure_items,
+)
 from geraft.structures.collections.dict_state import (
     DictState,
     add_numbers,
@@ -95,27 +102,43 @@ class CacheState(DictState):
         if self.sizes is not None and key in self.sizes:
             self._totals.remove(key, self.sizes.pop(key))
 
-    def limit_bytes(self, written: Iterable[tuple[Any, int]], bytes_max: int) -> None:
-        """Count the items with these keys and sizes from now on. Then drop the oldest large items until the counted
-        items have at most bytes_max bytes, or the large ones have a quarter of that.
+    @property
+    def counted_bytes(self) -> int:
+        """The size of the items that were written with a limit in bytes, with their overhead."""
+        return self._totals.total_bytes + OVERHEAD_BYTES * len(self.sizes or ())
 
-        The newest large item stays, because its writer may keep it as its own last write (docs/internals/hazards.md).
+    def limit_bytes(self, written: Iterable[tuple[Any, int]], bytes_max: int, drops_small_items: bool) -> None:
+        """Count the items with these keys and sizes from now on, and drop counted items that exceed bytes_max.
+
+        The oldest large items go first, until they have a quarter of the limit. Then the oldest items of any size go.
+        The newest item stays, because its writer may keep it as its own last write (docs/internals/hazards.md).
+
+        drops_small_items: False below feature level 8, which has only the first step, and counts no overhead.
         """
         if self.sizes is None:
             self.sizes = {}
+        lowest_bytes = self.counted_bytes - SHRINK_BYTES_MAX
         for key, size_bytes in written:
             if key in self.items and key not in self.sizes and equals_its_copy(key):
                 if type(key) is not str:
                     self.seed("sizes", key)
                 self.sizes[key] = size_bytes
                 self._totals.add(key, size_bytes)
-        if self._totals.total_bytes > bytes_max:
-            for key in self._totals.oldest_large(bytes_max):
+        if drops_small_items:
+            excess_bytes = self.counted_bytes - max(bytes_max, lowest_bytes)
+        else:
+            excess_bytes = self._totals.total_bytes - bytes_max
+        if excess_bytes <= 0:
+            return
+        for key in self._totals.oldest_large(excess_bytes, bytes_max, OVERHEAD_BYTES if drops_small_items else 0):
+            self.remove(key)
+        if drops_small_items and self.counted_bytes > max(bytes_max, lowest_bytes):
+            excess_bytes = self.counted_bytes - max(bytes_max - bytes_max // SPARE_DIVISOR, lowest_bytes)
+            for key in first_keys(self.sizes, min(excess_bytes // OVERHEAD_BYTES + 1, len(self.sizes) - 1)):
+                excess_bytes -= self.sizes[key] + OVERHEAD_BYTES
                 self.remove(key)
-
-    def may_exceed(self, added_bytes: int, bytes_max: float) -> bool:
-        """Return False only if limit_bytes() drops none of the present items after writes of this total size."""
-        return bool(self._totals.large) and self._totals.total_bytes + added_bytes > bytes_max
+                if excess_bytes <= 0:
+                    break
 
     def make_room(self, maxsize: int, cull_frequency: int) -> None:
         """Drop the oldest items if the cache has maxsize items.
@@ -232,7 +255,7 @@ class CacheCommands(StructureState):
     def _geraft_limit_bytes(self, name: str, written: Iterable[tuple[Any, int]], bytes_max: int) -> None:
         """Apply a limit in bytes after a write; 0 means no limit."""
         if bytes_max and (held := self._find(CacheState, name)) is not None:
-            held.limit_bytes(written, bytes_max)
+            held.limit_bytes(written, bytes_max, self.context.rules.cache_drops_small_items)
 
     def _put(
         self, held: CacheState, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int
@@ -408,11 +431,11 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     The cache holds at most `maxsize` items; 0 means no limit. Adding a key to a full cache drops the oldest items: a
     third of them with cull_frequency=3, half with 2, and all with 0.
 
-    `bytes_max` limits the total size of the keys and serialised values; 0 means no limit. A write that exceeds it drops
-    the oldest items of more than 4 KiB, except for the newest of these. Together they may always take a quarter of
-    the limit. Only `maxsize` drops smaller items. The limit in bytes counts and drops only the items that were written
-    with such a limit. An item counts with the size that it had when it was written. A command of your subclass can't
-    write a dataclass or an enum with this limit, and gets ArgumentRefused.
+    `bytes_max` limits the total size of the keys and serialised values, plus 400 bytes for each item; 0 means no limit.
+    A write that exceeds it drops the oldest items of more than 4 KiB, as long as these take over a quarter of the
+    limit, and then the oldest items of any size. The newest item always stays. A cache far above its limit shrinks by
+    256 KiB with each write. The limit counts and drops only the items that were written with such a limit, each with
+    the size that it had then. Below feature level 8, it drops no items of up to 4 KiB.
 
     A write applies the limits of the Cache object on which you call it, so pass the same limits in all processes.
     Reading an item does not extend its life.

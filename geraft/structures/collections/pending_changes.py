@@ -14,7 +14,7 @@ from geraft.app import LogTime
 from geraft.objects.methods import Method
 from geraft.structures.base.own_code import is_built_in
 from geraft.structures.base.state import StructureState
-from geraft.structures.collections.cache_sizes import are_sizes
+from geraft.structures.collections.cache_sizes import OVERHEAD_BYTES, are_sizes
 from geraft.structures.collections.caches import CacheState
 from geraft.structures.collections.dict_state import DictState
 
@@ -71,13 +71,13 @@ class KeyWrites:
         self.bytes_max = math.inf
         """The lowest limit in bytes among the writes."""
         self.added_bytes = 0
-        """The total size of the items that are written with a limit in bytes."""
+        """The total size of the items that are written with a limit in bytes, with their overhead."""
 
     def may_overflow(self, held: DictState) -> bool:
         """Return False only if the writes make the structure drop none of its items."""
         if len(held.items) + len(self.keys) > self.maxsize:
             return True
-        return isinstance(held, CacheState) and held.may_exceed(self.added_bytes, self.bytes_max)
+        return isinstance(held, CacheState) and held.counted_bytes + self.added_bytes > self.bytes_max
 
 
 class PendingChanges:
@@ -105,7 +105,7 @@ class PendingChanges:
         writes.keys.update(keys)
         writes.maxsize = min(writes.maxsize, maxsize or math.inf)
         writes.bytes_max = min(writes.bytes_max, bytes_max or math.inf)
-        writes.added_bytes += sum(sizes)
+        writes.added_bytes += sum(sizes) + OVERHEAD_BYTES * len(sizes)
 
     def written_keys(self, name: str) -> set[Any]:
         """Return the keys that the calls may write in a structure whose query has passed them."""

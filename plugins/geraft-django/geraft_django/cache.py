@@ -20,16 +20,13 @@ from geraft.sites import read_setting
 from geraft_django import late
 from geraft_django.fills import batching_locations, is_session_key
 from geraft_django.opened import OpenedSite, opened_site
+from geraft_django.options import check_spares_sessions, limits_of
 from geraft_django.patterns import KeyPattern, escaped
 
 log = Logger(__name__)
 
 T = TypeVar("T")
 
-MAX_ENTRIES = 10_000
-"""Default of the option MAX_ENTRIES."""
-MAX_BYTES = 64 * 1024 * 1024
-"""Default of the option MAX_BYTES, unless MAX_ENTRIES is set."""
 NUMBERS = (int, float, Decimal)
 """Types that are stored as numbers, so that nodes can increment them. All other values are stored as bytes."""
 SALT = "geraft_django.cache"
@@ -76,9 +73,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     The cache accepts these OPTIONS:
 
-    - MAX_ENTRIES: Maximum number of items. 0 means no limit. A nearly full cache logs a warning. Default: 10000.
-    - MAX_BYTES: The size in bytes above which the cache drops its oldest items of more than 4 KiB. 0 means no limit.
-      Default: 64 MiB, or 0 if you set MAX_ENTRIES.
+    - MAX_ENTRIES: Maximum number of items. 0 means no limit. Default: 10000.
+    - MAX_BYTES: The size in bytes above which the cache drops its oldest items, the large ones first. 0 means no limit.
+      Default: 64 MiB, or 0 if MAX_ENTRIES is 0.
     - CULL_FREQUENCY: How much a full cache drops. With 3, it drops the oldest third of its items, even items that are
       in use. Default: 3.
     - CONSISTENCY: The consistency of reads from this cache: "linearizable", "lease" or "stale". Default: the site
@@ -103,12 +100,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
         super().__init__(params)
         options = params.get("OPTIONS", {})
-        has_default_limit = "MAX_ENTRIES" not in options and "max_entries" not in params
-        if has_default_limit:
-            self._max_entries = MAX_ENTRIES
-        self._max_bytes = options.get("MAX_BYTES", MAX_BYTES if has_default_limit else 0)
+        self._max_entries, self._max_bytes = limits_of(params)
         if type(self._max_bytes) is not int or not 0 <= self._max_bytes < 2**63:
             raise ImproperlyConfigured(f"MAX_BYTES must be a positive int, or 0 for no limit, not {self._max_bytes!r}")
+        self._check_location(location, params)
         self._name = f"django cache {location}".rstrip()
         self._timeout_seconds = options.get("TIMEOUT_SECONDS")
         self._consistency = options.get("CONSISTENCY")
@@ -116,6 +111,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         self._batches_fills = bool(options.get("BATCH_FILLS"))
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key: Callable[[str], str] | None = import_string(reverse) if isinstance(reverse, str) else reverse
+
+    def _check_location(self, location: str, params: Mapping[str, Any]) -> None:
+        """Repeat the check of the site's start, which sees neither subclasses nor objects that the site creates."""
+        check_spares_sessions(f"{type(self).__module__}.{type(self).__qualname__}", location, params)
 
     def _items(self) -> _Items:
         """Return the cache in the cluster with its signer. Backends with equal options share the returned object."""
@@ -139,10 +138,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             cache = self._cache_class()(
                 called,
                 self._own_name(site),
-                max(self._max_entries, 0),
+                self._max_entries,
                 cull_frequency=self._cull_frequency,
                 bytes_max=self._max_bytes,
-                limit_setting="MAX_ENTRIES",
                 on_too_large=self._too_large,
             )
             items = site.caches[options] = _Items(cache, SignedPickles(SALT, site.secret_keys))

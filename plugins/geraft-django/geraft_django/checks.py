@@ -25,14 +25,13 @@ from geraft.sites import OWN_WRITES, PER_REQUEST, SETTING_NAMES, Site, SiteSetti
 from geraft_django import conf
 from geraft_django.db import options
 from geraft_django.fills import batching_locations
-from geraft_django.options import check_structures_for
+from geraft_django.options import SESSIONS_IN_A_CACHE, check_structures_for
 
 MIDDLEWARE = "geraft_django.middleware.GeraftMiddleware"
 BACKEND = "geraft_django.cache.GeraftCache"
 STORAGE = "geraft_django.storage.GeraftStorage"
 OPTIONS = ("MAX_ENTRIES", "MAX_BYTES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY", "BATCH_FILLS")
 """Options of a cache."""
-SESSIONS_IN_A_CACHE = "django.contrib.sessions.backends.cache"
 SESSIONS_IN_THE_DATABASE = "django.contrib.sessions.backends.db"
 FILE_BACKENDS = ("filebased.FileBasedCache", "backends.file")
 LOCAL_BACKENDS = ("locmem.LocMemCache", *FILE_BACKENDS, "backends.sqlite3")
@@ -53,7 +52,6 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         *_local_sessions(given),
         *_caches(),
         *_databases(),
-        *_sessions(),
         *_stale_sessions(given),
         *_middleware(given),
         *_uploads(),
@@ -326,16 +324,6 @@ def _databases() -> Iterator[CheckMessage]:
                 hint='Set "isolation_level": "read committed" in OPTIONS, so that only requests that write wait.',
                 id="geraft.W008",
             )
-
-
-def _sessions() -> Iterator[CheckMessage]:
-    alias = settings.SESSION_CACHE_ALIAS
-    if settings.SESSION_ENGINE == SESSIONS_IN_A_CACHE and settings.CACHES.get(alias, {}).get("BACKEND") == BACKEND:
-        yield Warning(
-            "sessions stand in a cache that drops the oldest items when it is full: visitors are logged out then",
-            hint=_advice_for_sessions(),
-            id="geraft.W001",
-        )
 
 
 def _stale_sessions(given: SiteSettings) -> Iterator[CheckMessage]:

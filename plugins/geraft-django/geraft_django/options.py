@@ -16,17 +16,54 @@ from django.core.exceptions import ImproperlyConfigured
 from geraft.errors import ConfigError
 from geraft.sites import OWN_WRITES, PER_REQUEST, read_setting
 
+CACHE = "geraft_django.cache.GeraftCache"
+MAX_ENTRIES = 10_000
+"""Default of the option MAX_ENTRIES."""
+MAX_BYTES = 64 * 1024 * 1024
+"""Default of the option MAX_BYTES, unless MAX_ENTRIES is 0."""
+SESSIONS_IN_A_CACHE = "django.contrib.sessions.backends.cache"
+SESSIONS_LOCATION = "sessions"
+"""The LOCATION of the cache in which the engine geraft_django.sessions keeps the sessions."""
+
 
 def check_backend_options() -> None:
     """Raise ImproperlyConfigured for a wrong option in CACHES or TASKS. Imports no code of the site."""
     for alias, entry in settings.CACHES.items():
-        if entry.get("BACKEND") == "geraft_django.cache.GeraftCache":
+        if entry.get("BACKEND") == CACHE:
             _check_cache_options(alias, entry.get("OPTIONS", {}))
+            check_spares_sessions(CACHE, entry.get("LOCATION", ""), entry)
     tasks = getattr(settings, "TASKS", None)
     if isinstance(tasks, Mapping):  # before Django 6, a site may use this name for something else
         for alias, entry in tasks.items():
             if isinstance(entry, Mapping) and entry.get("BACKEND") == "geraft_django.tasks.GeraftTasks":
                 check_task_options(alias, entry.get("OPTIONS", {}))
+
+
+def limits_of(params: Mapping[str, Any]) -> tuple[int, Any]:
+    """Return the limits on items and in bytes of an entry of CACHES. 0 means no limit."""
+    options = params.get("OPTIONS", {})
+    is_given = "MAX_ENTRIES" in options or "max_entries" in params
+    max_entries = max(BaseCache(params)._max_entries, 0) if is_given else MAX_ENTRIES
+    return max_entries, options.get("MAX_BYTES", MAX_BYTES if max_entries else 0)
+
+
+def check_spares_sessions(backend: str, location: str, params: Mapping[str, Any]) -> None:
+    """Raise ImproperlyConfigured if a cache with this class, LOCATION and entry of CACHES could drop sessions."""
+    if location == SESSIONS_LOCATION and settings.SESSION_ENGINE == "geraft_django.sessions":
+        raise ImproperlyConfigured(
+            f"the engine geraft_django.sessions keeps the sessions at the LOCATION {location!r}, where a cache would"
+            " drop them: give that entry of CACHES another LOCATION"
+        )
+    if settings.SESSION_ENGINE != SESSIONS_IN_A_CACHE or not any(limits_of(params)):
+        return
+    of_sessions = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
+    if of_sessions.get("BACKEND") in (CACHE, backend) and of_sessions.get("LOCATION", "") == location:
+        raise ImproperlyConfigured(
+            f"the sessions are in the cache at the LOCATION {location!r}, which has a limit, and logs visitors out when"
+            ' it is full: set SESSION_ENGINE = "django.contrib.sessions.backends.cached_db". To keep the present'
+            ' sessions instead, let SESSION_CACHE_ALIAS name an entry with that LOCATION and "OPTIONS": {"MAX_ENTRIES":'
+            " 0}, and give all other entries another LOCATION"
+        )
 
 
 def check_structures_for(app: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from django.contrib.sessions.backends.base import SessionBase
@@ -11,13 +12,17 @@ from geraft.errors import CommandTooLarge
 from geraft_django import late
 from geraft_django.cache import GeraftCache
 from geraft_django.opened import OpenedSite
+from geraft_django.options import SESSIONS_LOCATION
 
 
 class SessionCache(GeraftCache):
     """The cache of sessions. It is separate from other caches, so that cached pages do not displace sessions."""
 
     def __init__(self) -> None:
-        super().__init__("sessions", {"OPTIONS": {"MAX_ENTRIES": 0}})
+        super().__init__(SESSIONS_LOCATION, {"OPTIONS": {"MAX_ENTRIES": 0}})
+
+    def _check_location(self, location: str, params: Mapping[str, Any]) -> None:
+        """Do nothing, because the location is reserved for this class."""
 
     def _store_of(self, site: OpenedSite) -> late.Structures:
         """Return the store without stale reads, which could miss a login or a logout.

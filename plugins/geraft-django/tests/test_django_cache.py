@@ -14,7 +14,9 @@ import pytest
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
 from django.conf import settings
+from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
 from django.core.cache import CacheKeyWarning, cache, caches
+from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from django.utils.crypto import salted_hmac
 from geraft_django.cache import GeraftCache
@@ -49,14 +51,20 @@ def test_key_that_memcached_would_refuse_gives_djangos_warning(cluster: Any, key
 
 @pytest.mark.parametrize(
     ("options", "kept_count"),
-    [({}, 63), ({"MAX_ENTRIES": 100}, 66), ({"MAX_BYTES": 0}, 66), ({"MAX_ENTRIES": 0, "MAX_BYTES": 3 << 20}, 2)],
+    [
+        ({}, 63),
+        ({"MAX_ENTRIES": 100}, 63),
+        ({"MAX_ENTRIES": 0}, 66),
+        ({"MAX_BYTES": 0}, 66),
+        ({"MAX_ENTRIES": 0, "MAX_BYTES": 3 << 20}, 2),
+    ],
 )
 def test_limit_in_bytes_drops_the_oldest_pages(cluster: Any, options: dict[str, int], kept_count: int) -> None:
     pages, page = GeraftCache("pages", {"OPTIONS": options}), bytes(1 << 20)
-    pages.set("session", "logged in")
+    pages.set("visits", 1)
     for number in range(66):
         pages.set(f"{number:02}", page)
-    assert pages.keys("*") == [*(f"{number:02}" for number in range(66 - kept_count, 66)), "session"]
+    assert pages.keys("*") == [*(f"{number:02}" for number in range(66 - kept_count, 66)), "visits"]
 
 
 def test_default_limit_in_bytes_spares_the_items_of_an_alias_without_a_limit(cluster: Any) -> None:
@@ -69,6 +77,24 @@ def test_default_limit_in_bytes_spares_the_items_of_an_alias_without_a_limit(clu
 
 def test_sessions_have_no_limit_in_bytes(cluster: Any) -> None:
     assert SessionCache()._cache.bytes_max == 0
+
+
+def test_sessions_of_a_limited_cache_are_kept_by_the_step_that_the_refusal_names(cluster: Any) -> None:
+    backend = {"BACKEND": "geraft_django.cache.GeraftCache"}
+    with override_settings(CACHES={"default": backend}):
+        session = CacheSessionStore()
+        session["user"] = "ann"
+        session.save()
+    entries = {
+        "default": {**backend, "LOCATION": "pages", "OPTIONS": {"MAX_BYTES": 5000}},
+        "sessions": {**backend, "OPTIONS": {"MAX_ENTRIES": 0}},
+    }
+    with override_settings(CACHES=entries, SESSION_CACHE_ALIAS="sessions", SESSION_ENGINE=CacheSessionStore.__module__):
+        caches["default"].set_many({str(number): number for number in range(100)})
+        caches["default"].clear()
+        assert CacheSessionStore(session.session_key)["user"] == "ann"
+        with pytest.raises(ImproperlyConfigured, match="cached_db"):
+            GeraftCache("", {})
 
 
 def test_many_keys_are_one_write(cluster: Any) -> None:

@@ -191,9 +191,6 @@ def test_every_signal_of_geraft_reaches_receivers_of_django() -> None:
     assert received == [(getattr(signals, name), 5) for name in signals.__all__]
 
 
-SESSIONS_IN_A_CACHE = {"SESSION_ENGINE": "django.contrib.sessions.backends.cache"}
-
-
 def cache_with(**options: Any) -> dict[str, Any]:
     return {"CACHES": {"default": {"BACKEND": "geraft_django.cache.GeraftCache", "OPTIONS": options}}}
 
@@ -238,7 +235,6 @@ def cache_with(**options: Any) -> dict[str, Any]:
         (cache_with(CONSISTENCY="own_writes"), "set it in GERAFT"),
         (cache_with(TIMEOUT_SECONDS="x"), "the OPTIONS of the cache 'default': TIMEOUT_SECONDS: it must be a number"),
         ({"MEDIA_ROOT": "/srv/site"}, "shows to everybody"),
-        (SESSIONS_IN_A_CACHE, "logged out"),
         ({"GERAFT": {**GOOD, "CONSISTENCY": "own_writes"}, "MIDDLEWARE": []}, "needs a cookie"),
         ({"MIDDLEWARE": settings.MIDDLEWARE[::-1]}, "does not stand first"),
     ],

@@ -53,10 +53,22 @@ def setting_with_structures(config: Mapping[str, Any], directory: str, prefix: s
     return next((name for name, is_used in uses.items() if is_used), "")
 
 
+def sessions_in_limited_cache(name: str) -> ConfigError:
+    """Return the error for sessions in a cache that could drop them."""
+    return ConfigError(
+        f"the sessions are in the cache {name!r}, which has a limit, and logs visitors out when it is full: set"
+        f" SESSION_CACHELIB = GeraftCache({name!r}), which keeps them without a limit, and give the limited cache"
+        ' another name, for Flask-Caching with CACHE_KEY_PREFIX = "pages"'
+    )
+
+
 def check_flask_session(config: Mapping[str, Any]) -> None:
-    """Raise ConfigError if the settings name a cache for sessions that the installed Flask-Session would ignore."""
-    if config.get("SESSION_TYPE") != "cachelib" or config.get("SESSION_CACHELIB") is None:
+    """Raise ConfigError if the settings name a cache for sessions that has a limit, or that the installed Flask-Session
+    would ignore."""
+    if config.get("SESSION_TYPE") != "cachelib" or (cache := config.get("SESSION_CACHELIB")) is None:
         return
+    if getattr(cache, "_maxsize", 0) or getattr(cache, "_bytes_max", 0):
+        raise sessions_in_limited_cache(cache._name)
     try:
         version = metadata.version("Flask-Session")
     except metadata.PackageNotFoundError:

@@ -19,6 +19,7 @@ from contextvars import ContextVar
 from datetime import date, datetime, timedelta
 from enum import Enum, EnumType
 from functools import lru_cache
+from itertools import batched
 from time import time as wall_clock
 from types import ModuleType
 from typing import Any, NamedTuple, SupportsFloat, cast
@@ -40,8 +41,9 @@ from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import call_store, checked_ttl, without_stale_reads
 from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import NUMBERS
+from geraft.structures.collections.pending_changes import ROUNDING_SECONDS
 from geraft.threads.native import monotonic
-from geraft_flask.backend_checks import check_name_and_store
+from geraft_flask.backend_checks import check_name_and_store, sessions_in_limited_cache
 from geraft_flask.extension import object_of, own_name, without_proxy
 from geraft_flask.fills import batch_fills_of, batching_names
 from geraft_flask.settings import secret_keys_of
@@ -71,17 +73,18 @@ DICTS = (dict, OrderedDict, Counter)
 SEQUENCES = (list, tuple, set, frozenset, deque)
 BUILT_IN = (*SCALARS, *DICTS, *SEQUENCES, date, datetime)
 
-RENEWAL = 0.1
-"""Fraction of its lifetime after which an unchanged session is written again."""
+SPARE_FRACTION, SPARE_SECONDS_MAX = 0.1, 3600.0
+"""A session is stored for longer than its lifetime, by this fraction but at most by these seconds. An unchanged session
+is written again only when that spare time has passed."""
 
 PREFIX = "flask_cache_"
 """Default prefix of Flask-Caching."""
 UNSET_THRESHOLD = 500
 """The value that Flask-Caching passes if CACHE_THRESHOLD is not set. It is meant for the cache of one process."""
 THRESHOLD = 100_000
-"""Our default for CACHE_THRESHOLD, which leaves room for the sessions of a site."""
+"""Our default for CACHE_THRESHOLD."""
 BYTES_MAX = 64 * 1024 * 1024
-"""The default limit in bytes for a cache of Flask-Caching that has the default limit on items."""
+"""The default limit in bytes for a cache of Flask-Caching that has a limit on items."""
 
 VERSION_SUFFIX = "_memver"
 """The end of the keys under which Flask-Caching stores the versions of memoized functions."""
@@ -118,8 +121,8 @@ class GeraftCache(BaseCache):
       cache. Default: the site's object.
     - default_timeout: Lifetime in seconds of an item that is stored without a timeout. 0 means no expiry.
     - maxsize: The number of items above which the oldest ones are removed. 0 means no limit.
-    - bytes_max: The size in bytes above which the cache drops its oldest items of more than 4 KiB. 0 means no limit.
-      With Flask-Caching, the default is 64 MiB unless you set CACHE_THRESHOLD or `maxsize`.
+    - bytes_max: The size in bytes above which the cache drops its oldest items, the large ones first. 0 means no limit.
+      With Flask-Caching, the default is 64 MiB unless the limit on items is 0.
     - secret_key: The key that signs pickled values. If you pass `store`, there is no default key. Default: SECRET_KEY.
     - signed_only: With True, values without a valid signature count as missing, including values written by releases
       before 0.3.0, and a missing key raises ConfigError. Without this option, anyone with access to the cluster can
@@ -127,6 +130,8 @@ class GeraftCache(BaseCache):
     - batch_fills: With True, the `set` calls that follow cache misses in a GET or HEAD request are sent as one write,
       when its view has returned (docs/sites/caches.md).
     - ignore_delete_many_errors: Accepted for compatibility with other caches of cachelib.
+
+    A cache with a limit raises ConfigError if Flask-Session keeps the site's sessions under its name.
 
     Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code in this
     process. A value that can't be unpickled is logged and counts as missing. Without a key nothing is pickled. The
@@ -216,16 +221,31 @@ class GeraftCache(BaseCache):
             last_store, held_sessions, cache = self._last_cache
             if last_store is store and type(cache) is kind and (held_sessions, cache.name) == (holds_sessions, name):
                 return cache
+        self._check_spares_sessions()
         cache = kind(
             without_stale_reads(store) if holds_sessions else store,  # a stale read could miss a login or a logout
             name,
             self._maxsize,
             bytes_max=self._bytes_max,
-            limit_setting=self._limit_setting,
             on_too_large=self._too_large,
         )
         self._last_cache = store, holds_sessions, cache
         return cache
+
+    def _shares_with_sessions(self) -> bool:
+        """Whether Flask-Session keeps the site's sessions in the same cache of the cluster, through any object."""
+        if self._app is None and not has_app_context():
+            return False
+        app = self._app or current_app
+        sessions = getattr(app.session_interface, "cache", None)
+        if sessions is None and app.config.get("SESSION_TYPE") == "cachelib":  # Session(app) is yet to come
+            sessions = app.config.get("SESSION_CACHELIB")
+        backends = [one for wrapper, one in app.extensions.get("cache", {}).items() if wrapper is sessions]
+        return any(isinstance(one, GeraftCache) and one._name == self._name for one in (sessions, *backends))
+
+    def _check_spares_sessions(self) -> None:
+        if (self._maxsize or self._bytes_max) and self._shares_with_sessions():
+            raise sessions_in_limited_cache(self._name)
 
     def _too_large(self, key: str, error: CommandTooLarge) -> None:
         if self._holds_sessions():  # Flask-Session ignores the result of a write
@@ -284,8 +304,12 @@ class GeraftCache(BaseCache):
         return default
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
-        if self._holds_sessions() and self._is_fresh(key, value, timeout):
-            return True
+        if self._is_renewed_session(key):
+            ttl_seconds = self._ttl_seconds(timeout)
+            if ttl_seconds is not None and ttl_seconds > 0:
+                timeout = ttl_seconds + min(SPARE_FRACTION * ttl_seconds, SPARE_SECONDS_MAX)
+            if self._is_fresh(key, value, ttl_seconds, self._ttl_seconds(timeout)):
+                return True
         return bool(self.set_many({key: value}, timeout))
 
     def _stored_forms(self, items: _Items, mapping: dict[str, Any]) -> dict[str, Any]:
@@ -321,16 +345,20 @@ class GeraftCache(BaseCache):
         return MARKUP, copy, signed, SIGNED
 
     def _holds_sessions(self) -> bool:
-        """Whether Flask-Session uses this cache.
-
-        This matters because Flask-Session saves each session at each request, to extend its lifetime.
-        """
+        """Whether Flask-Session uses this object."""
         return has_app_context() and getattr(current_app.session_interface, "cache", None) is self
 
-    def _is_fresh(self, key: str, value: Any, timeout: Timeout) -> bool:
-        """Whether the cache holds this value with nearly all of its time to live. If so, it need not be written
-        again."""
-        ttl_seconds, items = self._ttl_seconds(timeout), self._items()
+    def _is_renewed_session(self, key: str) -> bool:
+        """Whether the key is that of a session which Flask-Session saves at each request, to extend its lifetime."""
+        return (
+            self._holds_sessions()
+            and current_app.config["SESSION_REFRESH_EACH_REQUEST"]
+            and str(key).startswith(getattr(current_app.session_interface, "key_prefix", ""))
+        )
+
+    def _is_fresh(self, key: str, value: Any, ttl_seconds: float | None, longest_seconds: float | None) -> bool:
+        """Whether the cache holds this value for ttl_seconds to longest_seconds, so that it need not be written."""
+        items = self._items()
         cache = items.cache  # it has no stale reads, which could find the same value from before a later write
         held = cache.get(key)
         try:
@@ -339,11 +367,11 @@ class GeraftCache(BaseCache):
         except Unserializable:
             return False  # the write that follows reports the error
         left_seconds = cache.ttl_seconds(key)
-        if left_seconds is None or ttl_seconds is None:
+        if left_seconds is None or ttl_seconds is None or longest_seconds is None:
             return left_seconds is None and ttl_seconds is None
         # The node counts from the cluster's last write, which may be as old as the last one of this object.
         passed_seconds = max(monotonic() - self._written_at[0], wall_clock() - self._written_at[1])
-        return (1 - RENEWAL) * ttl_seconds + passed_seconds <= left_seconds <= ttl_seconds
+        return ttl_seconds + passed_seconds <= left_seconds <= longest_seconds + ROUNDING_SECONDS
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
         ttl_seconds = self._ttl_seconds(timeout)
@@ -601,6 +629,19 @@ class _CacheOfSite(GeraftCache):
     def __init__(self, app: Flask, name: str, **options: Any) -> None:
         super().__init__(name, **options)
         self._app = app
+        self._check_spares_sessions()
+
+    def clear(self) -> bool:
+        """Remove all items, except for the sessions that share this cache."""
+        prefix = getattr(cast(Flask, self._app).session_interface, "key_prefix", "")
+        if not (prefix and self._shares_with_sessions()):
+            return super().clear()
+        cache = self._cache
+        cache.delete_many([])  # drops the waiting fills
+        keys = Cache[Any](without_stale_reads(cache.store), cache.name).iter_keys()
+        for batch in batched((key for key in keys if not key.startswith(prefix)), 1000, strict=False):
+            cache.delete_many(batch)
+        return True
 
 
 def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: dict[str, Any]) -> GeraftCache:
@@ -609,8 +650,7 @@ def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: 
     It reads these keys of the configuration:
 
     - CACHE_THRESHOLD: Maximum number of items. 0 means no limit. A full cache drops the oldest third of its items, even
-      items that are in use. If you keep sessions in this cache, set it to 0, so that visitors are not logged out.
-      Default: 100000.
+      items that are in use. Default: 100000.
     - CACHE_DEFAULT_TIMEOUT: Lifetime in seconds of an item that is stored without a timeout. Default: 300.
     - CACHE_KEY_PREFIX: Each prefix selects a separate cache. Default: that of Flask-Caching.
     - CACHE_ARGS: A list whose first item is the name of the cache. It takes precedence over CACHE_KEY_PREFIX.
@@ -625,8 +665,9 @@ def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: 
     """
     prefix = config["CACHE_KEY_PREFIX"]
     name = args[0] if args else "cache" if prefix in (None, "", PREFIX) else f"cache {prefix}"
-    maxsize, bytes_max = config["CACHE_THRESHOLD"], 0
+    maxsize = config["CACHE_THRESHOLD"]
     if maxsize == UNSET_THRESHOLD and "CACHE_THRESHOLD" not in app.config:
-        maxsize, bytes_max = THRESHOLD, 0 if "maxsize" in options else BYTES_MAX
+        maxsize = THRESHOLD
+    bytes_max = BYTES_MAX if options.get("maxsize", maxsize) else 0
     given = {"default_timeout": config["CACHE_DEFAULT_TIMEOUT"], "maxsize": maxsize, "bytes_max": bytes_max}
     return _CacheOfSite(app, name, **(given | options))

@@ -208,7 +208,7 @@ def test_flask_session_stores_its_sessions(cluster: MemoryCluster[Structures], s
     ann, bob = site.test_client(), site.test_client()
     assert [ann.get("/").text, ann.get("/").text, bob.get("/").text] == ["1", "2", "1"]
     assert len(store.cache("sessions")) == 2
-    cluster.pass_time(site.permanent_session_lifetime.total_seconds() + 1)
+    cluster.pass_time(site.permanent_session_lifetime.total_seconds() + 3601)
     assert ann.get("/").text == "1"
 
 

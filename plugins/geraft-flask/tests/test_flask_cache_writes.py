@@ -105,23 +105,20 @@ def test_session_keeps_a_value_that_the_cluster_would_refuse(value: Any) -> None
 
 
 @pytest.mark.parametrize(
-    ("settings", "warnings"), [({}, 0), ({"CACHE_THRESHOLD": 0}, 0), ({"CACHE_THRESHOLD": 500}, 1)]
+    ("settings", "is_kept"), [({}, True), ({"CACHE_THRESHOLD": 0}, True), ({"CACHE_THRESHOLD": 500}, False)]
 )
-def test_only_a_chosen_threshold_of_500_drops_items_and_warns(
-    caplog: pytest.LogCaptureFixture, settings: dict[str, int], warnings: int
-) -> None:
+def test_only_a_chosen_threshold_of_500_drops_items(settings: dict[str, int], is_kept: bool) -> None:
     cache = Cache(new_site(**settings)).cache
     for start in range(0, 900, 10):
-        cache.set_many({f"session {number}": 1 for number in range(start, start + 10)})
-    assert cache.has("session 0") == (not warnings)
-    assert caplog.text.count("raise CACHE_THRESHOLD") == warnings
+        cache.set_many({f"page {number}": 1 for number in range(start, start + 10)})
+    assert cache.has("page 0") == is_kept
 
 
 @pytest.mark.parametrize(
     ("settings", "kept_count"),
     [
         ({}, 63),
-        ({"CACHE_THRESHOLD": 100}, 66),
+        ({"CACHE_THRESHOLD": 100}, 63),
         ({"CACHE_OPTIONS": {"maxsize": 0}}, 66),
         ({"CACHE_THRESHOLD": 0, "CACHE_OPTIONS": {"bytes_max": 3 << 20}}, 2),
     ],
@@ -130,11 +127,11 @@ def test_limit_in_bytes_drops_the_oldest_pages(settings: dict[str, Any], kept_co
     app, page = new_site(**settings), bytes(1 << 20)
     app.extensions["geraft"] = PerProcess(MemoryCluster(Structures).object)
     cache = Cache(app).cache
-    cache.set("session", "logged in")
+    cache.set("visits", 1)
     for number in range(66):
         cache.set(str(number), page)
     assert [number for number in range(66) if cache.has(str(number))] == list(range(66 - kept_count, 66))
-    assert cache.get("session") == "logged in"
+    assert cache.get("visits") == 1
 
 
 def test_default_limit_in_bytes_spares_the_items_of_a_cache_without_a_name() -> None:
