@@ -145,8 +145,8 @@ class ConfigError(Rejected, ValueError):
 
 
 class AccessDenied(Rejected):
-    """The caller's secret, certificate or access role does not allow the call. The message names the missing access
-    role, or says what is wrong with the caller's certificate."""
+    """The caller's secret, certificate, access role or user account does not allow the call. The message names the
+    missing access role, or says what is wrong with the caller's credentials."""
 
 
 class CommandTooLarge(Rejected, ValueError):

@@ -10,6 +10,7 @@ import gc
 import importlib
 import os
 import re
+import stat
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
@@ -58,6 +59,25 @@ class Failed(Exception):
 def one_line(text: object) -> str:
     """Join the text to one line and escape its control characters for a terminal."""
     return printable(" ".join(str(text).split()))
+
+
+def print_secret(text: str) -> None:
+    """Print text that contains a secret. If the output goes to a file, make that file private first, or raise
+    Failed."""
+    try:
+        descriptor = sys.stdout.fileno()
+        mode = os.fstat(descriptor).st_mode
+    except AttributeError, OSError:  # the output stays in this process
+        mode = 0
+    if stat.S_ISREG(mode) and mode & 0o077:
+        try:
+            os.fchmod(descriptor, mode & 0o700)
+        except OSError as error:
+            raise Failed(
+                f"the output goes to a file that other users can read, and whose mode can't be changed: {error}."
+                " Run `chmod 600` for that file, and repeat the command"
+            ) from None
+    click.echo(text)
 
 
 def confirm_choice(message: str) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from geraft.admin.command import current_credentials, current_site
+from geraft.admin.command import current_credentials, current_site, print_secret
 from geraft.errors import ConfigError
 from geraft.security.secret import new_secret
 
@@ -26,7 +26,8 @@ WAIT_SECONDS = 30.0
 def secret(data_dir: str | None) -> None:
     """Print a new secret. Set it as GERAFT_SECRET for every node and client of one cluster.
 
-    The secret encrypts all connections. Every process that has it is a member or an admin of the cluster.
+    The secret encrypts all connections. Every process that has it is a member or an admin of the cluster. If the
+    output goes to a file, the command makes that file readable only by its owner.
 
     With the directory of a node, or as the command of a site that has one, the secret names the cluster of that node.
     Empty nodes with such a secret join that cluster or wait, and never found another one. The command does not change
@@ -46,7 +47,7 @@ def secret(data_dir: str | None) -> None:
         click.echo(f"this secret names the cluster of {directory}: nodes with it never found a new cluster", err=True)
     elif data_dir:
         click.echo(f"{directory} holds no member of a cluster, so this secret can found a new one", err=True)
-    click.echo(new_secret(identity))
+    print_secret(new_secret(identity))
 
 
 def _identity_in(directory: str) -> str:

@@ -258,7 +258,7 @@ class DataOptions:
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Allow a public address without TLS. Any machine that can connect then has full access.",
+    help="Without TLS, allow a public address and other users. Anyone who can connect then has full access.",
 )
 @click.option("--until-stdin-closes", is_flag=True, hidden=True, help="Stop when the parent process has ended.")
 def serve(

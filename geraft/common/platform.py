@@ -6,6 +6,7 @@ work less well there:
 
 - With the consistency "lease", a web worker asks its node at each database query. It can't read the node's state from
   a shared file, because that needs the id that the Linux kernel generates at each boot.
+- A node without a secret or certificates serves all users of the machine.
 - The report of a blocked process has no stack trace.
 - `geraft doctor` does not show the type of a file system.
 
@@ -26,7 +27,7 @@ import struct
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -274,6 +275,69 @@ def close_when_silent(sock: _socket.socket, probe_seconds: int, silent_seconds: 
         sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_KEEPCNT, silent_seconds // probe_seconds)
         sock.setsockopt(_socket.IPPROTO_TCP, _PERSIST_TIMEOUT, silent_seconds)
         sock.setsockopt(_socket.IPPROTO_TCP, _TCP_RXT_CONNDROPTIME, silent_seconds)
+
+
+_AF_NETLINK: int | None = getattr(_socket, "AF_NETLINK", None)
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _LOOPBACK_INTERFACE, _TCP_LISTEN = 4, 20, 1, 1, 10
+_DIAG_REQUEST = struct.Struct("=IHH8x BB2xi 2s2s16s16sIq")
+"""struct nlmsghdr and struct inet_diag_req_v2 of Linux; see sock_diag(7)."""
+_DIAG_ANSWER = struct.Struct("=16x xB62xII")
+"""The state, the user and the inode from struct inet_diag_msg, which follows a struct nlmsghdr."""
+_DIAG_ERROR = struct.Struct("=4xH10x i")
+"""The type from struct nlmsghdr, and the negative error number from struct nlmsgerr."""
+
+
+def can_find_users_of_peers(listener: _socket.socket) -> bool:
+    """Return whether user_of_peer works on this system. It does if the kernel finds this listening TCP socket.
+
+    A kernel without the necessary module reports every socket as missing. Raises OSError if resources are short.
+    """
+    if _AF_NETLINK is None:
+        return False
+    try:
+        return _find_tcp_socket(listener.getsockname(), listener.getsockname()) is not None
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS):
+            raise
+        return False  # a sandbox forbids the question
+
+
+def user_of_peer(sock: _socket.socket) -> int | None:
+    """Return the id of the user that created the other end of a TCP connection; None if this machine has no such end.
+
+    It is one lookup in a hash table of the kernel, and never blocks. Raises OSError, also if that end is closed.
+    """
+    found = _find_tcp_socket(sock.getpeername(), sock.getsockname())
+    if found is None:
+        return None
+    state, user, inode = found
+    # The kernel may report a closed socket as root's. For a missing socket, it may report a listener at the same port.
+    if not inode or state == _TCP_LISTEN:
+        raise ConnectionResetError(errno.ECONNRESET, "the other end has closed the connection")
+    return user
+
+
+def _find_tcp_socket(local: tuple[Any, ...], remote: tuple[Any, ...]) -> tuple[int, int, int] | None:
+    """Return state, user and inode of the TCP socket with these two addresses; None if there is none."""
+    family = _socket.AF_INET6 if ":" in local[0] else _socket.AF_INET  # the kernel resolves mapped addresses itself
+    header = _DIAG_REQUEST.size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST
+    ports = (end[1].to_bytes(2) for end in (local, remote))
+    hosts = (_socket.inet_pton(family, end[0]) for end in (local, remote))
+    every = -1  # any state, and any cookie
+    request = _DIAG_REQUEST.pack(
+        *header, family, _socket.IPPROTO_TCP, every, *ports, *hosts, _LOOPBACK_INTERFACE, every
+    )
+    assert _AF_NETLINK is not None
+    with closing(_socket.socket(_AF_NETLINK, _socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG)) as kernel:
+        kernel.setblocking(False)  # the answer is there when send returns
+        kernel.send(request)
+        answer = kernel.recv(4096)
+    kind, error = _DIAG_ERROR.unpack_from(answer)
+    if kind == _SOCK_DIAG_BY_FAMILY:
+        return _DIAG_ANSWER.unpack_from(answer)
+    if -error != errno.ENOENT:
+        raise OSError(-error, os.strerror(-error))
+    return None
 
 
 @contextmanager

@@ -74,8 +74,8 @@ class RaftNode(NodeMethods):
     given. Pass "" for no secret.
     tls: an alternative to a secret: the certificate of this node and the authorities that it trusts, as a Tls object or
     as the directory of their files.
-    insecure: allow the node to listen without a secret or tls on an address that other machines can reach. These
-    machines can then make every call. By default the node refuses such an address.
+    insecure: let everybody who reaches the node make every call without a secret or tls. By default, such a node serves
+    only its own user and root, and refuses to listen on an address that other machines can reach.
     server: your own gRPC server, which serves the node beside your services at the address `listen`; see
     make_raft_service.
     shared, group: internal arguments that only RaftHost.node sets.

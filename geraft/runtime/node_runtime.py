@@ -39,6 +39,7 @@ from geraft.runtime.startup.vote_deferral import VoteDeferral
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.newcomer_mark import DeferralMark, LearnerMark, NewcomerMark, SupersededMark
 from geraft.storage.origin_file import record_first_origin, record_origin
+from geraft.storage.ownership import other_owner
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import monotonic, native_ident
@@ -179,7 +180,8 @@ class NodeRuntime:
             replay_log(life, start, last_index)
         writer.run(parts.app_check.record, start.left(), start.too_long("recording the name of the app"))
         hub.call(parts.commit_record.save_applied, parts.raft, parts.identity, timeout_seconds=start.left())
-        self.transport.start()
+        owner = other_owner(parts.storage.path) if parts.storage.path else None
+        self.transport.start(owner.st_uid if owner else 0)
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
         self._validate_store(start)
         if self._has_address_file:

@@ -87,7 +87,7 @@ class Transport:
         multiplexer: the server and links that the node shares with nodes of other groups. Without hosted_handler and
             multiplexer the node gets its own server.
         tls: the node's credentials. Without them callers are not authenticated.
-        insecure: if True, other machines may connect without TLS.
+        insecure: if True, other users and other machines may connect without TLS.
         """
         self._services = services
         self._config = config
@@ -162,8 +162,13 @@ class Transport:
             guarded = [authorizer.guard(handler) for handler in served()]
             self._server = HostedServer(hosted_handler, guarded, self._mode, listen, config, tls)
 
-    def start(self) -> None:
-        """Listen and serve. Raises AddressInUse or ConfigError."""
+    def start(self, owner: int = 0) -> None:
+        """Listen and serve. Raises AddressInUse or ConfigError.
+
+        owner: the id of the user that owns the node's store. The node's own port serves that user too.
+        """
+        if isinstance(self._server, RaftServer):
+            self._server.owner = owner
         self._server.start()
 
     def listen_unix(self, path: str) -> None:

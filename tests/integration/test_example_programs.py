@@ -147,7 +147,8 @@ def test_django_site_with_a_raft_node_stores_a_value(start: Start) -> None:
     start(f"{COMMANDS['django_node']} -b {address}")
     url = f"http://{address}/tea"
     wait_until_it_answers(urllib.request.Request(url, data=b"5", method="PUT"))
-    assert urllib.request.urlopen(url, timeout=60).read() == b"5"
+    answer = urllib.request.urlopen(url, timeout=60)
+    assert (answer.read(), answer.headers.get_content_type()) == (b"5", "text/plain")
 
 
 @pytest.mark.parametrize("framework", ["flask", "django"])

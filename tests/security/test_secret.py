@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import ssl
+import subprocess
+import sys
 from hashlib import sha256
 from itertools import product
 from pathlib import Path
@@ -13,6 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from geraft import Client, RaftHost
+from geraft.admin.command import Failed, print_secret
 from geraft.cli import main
 from geraft.errors import ConfigError
 from geraft.security.secret import SecretTls, credentials_from, new_secret
@@ -122,3 +126,23 @@ def test_secret_is_read_from_a_file(monkeypatch: pytest.MonkeyPatch, tmp_path: P
 def test_command_prints_a_new_valid_secret_each_time() -> None:
     first, second = (CliRunner().invoke(main, ["secret"]).output for _ in range(2))
     assert connects(SecretTls(first), first) and not connects(SecretTls(first), second)
+
+
+def test_command_makes_its_output_file_private(tmp_path: Path) -> None:
+    with (path := tmp_path / "secret").open("w") as file:
+        path.chmod(0o644)
+        subprocess.run([sys.executable, "-m", "geraft", "secret"], stdout=file, check=True, timeout=60)
+    assert (path.stat().st_mode & 0o777, path.read_text()[:7]) == (0o600, "geraft_")
+
+
+def test_secret_is_not_written_to_a_file_that_stays_public(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(descriptor: int, mode: int) -> None:
+        raise PermissionError("the file belongs to another user")
+
+    with (path := tmp_path / "secret").open("w") as file, monkeypatch.context() as patches:
+        path.chmod(0o640)
+        patches.setattr(sys, "stdout", file)
+        patches.setattr(os, "fchmod", refuse)
+        with pytest.raises(Failed, match="chmod 600"):
+            print_secret(NEW)
+    assert path.read_text() == ""

@@ -372,7 +372,7 @@ def test_unauthenticated_users_on_other_machines_may_only_read() -> None:
 
     def role_at(here: str) -> str:
         made: Any = HttpServer(None)  # type: ignore[arg-type]  # nobody asks for health
-        return _HttpConnection(made, Connected(here), lambda: None, None)._describe_caller(None)[0]
+        return _HttpConnection(made, Connected(here), lambda: None, None, True)._describe_caller(None)[0]
 
     assert [role_at(here) for here in ("127.0.0.1", "::1", "::ffff:127.0.0.2")] == ["admin"] * 3
     assert [role_at(here) for here in ("10.0.0.5", "fe80::1", "::ffff:10.0.0.5")] == ["read"] * 3
@@ -500,7 +500,7 @@ def test_the_grpc_server_behind_the_port_is_private_and_leaves_no_files(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with Peer("n1") as node:
         server: Any = node.transport._server
-        name = server._behind.server_socket().name
+        name = server._behind[0].server_socket().name
         assert name in Path("/proc/net/unix").read_text()
         with socket.socket(socket.AF_UNIX) as neighbour, pytest.raises(OSError):
             neighbour.connect(name)

@@ -1,7 +1,7 @@
 """Which role each RPC and each kind of call needs, and how callers are authenticated.
 
-An RPC that is not listed in RPC_ROLES needs the role admin. Without TLS, callers are not authenticated and may do
-everything. The access rules for keys are enforced in runtime/key_authorizer.py.
+An RPC that is not listed in RPC_ROLES needs the role admin. Without TLS, every caller that the port admits
+(local_users.py) may do everything. The access rules for keys are enforced in runtime/key_authorizer.py.
 """
 
 from __future__ import annotations

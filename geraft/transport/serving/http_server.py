@@ -29,6 +29,7 @@ from geraft.transport.protocol.frames import shut
 from geraft.transport.serving.authorization import TLS_REQUIRED, Authorizer, client_for_key_rules, token_in
 from geraft.transport.serving.health import OVERALL, HealthService
 from geraft.transport.serving.limits import BUDGET_EXHAUSTED, BudgetShare, ConcurrencyLimit, ConcurrencySlot
+from geraft.transport.serving.local_users import other_user_refused
 
 if TYPE_CHECKING:
     from geraft.security.identity import TlsIdentity
@@ -301,8 +302,10 @@ class HttpServer:
         self._page_connections = ConcurrencyLimit("connections to pages", PAGE_CONNECTIONS_MAX)
         self._producing = BoundedSemaphore(PRODUCED_MAX)
 
-    def serve(self, sock: socket, identified: Callable[[], object], encrypted: TlsSocket | None = None) -> None:
-        """Serve an HTTP connection.
+    def serve(
+        self, sock: socket, identified: Callable[[], object], encrypted: TlsSocket | None, is_admitted: bool
+    ) -> None:
+        """Serve an HTTP connection. A client that is not admitted gets only health and readiness.
 
         A client may make any number of requests for pages. Otherwise it may make one request, within the port's time
         limit for unidentified connections.
@@ -312,7 +315,7 @@ class HttpServer:
         unregister_private_descriptor(sock.fileno())
         connection = gevent.socket.socket(fileno=sock.detach())
         connection.settimeout(IDLE_SECONDS)
-        asked = _HttpConnection(self, connection, identified, encrypted)
+        asked = _HttpConnection(self, connection, identified, encrypted, is_admitted)
         named = {"SERVER_NAME": "geraft", "SERVER_PORT": "0", "wsgi.url_scheme": "https" if encrypted else "http"}
         server = WSGIServer(("127.0.0.1", 0), asked, log=None, error_log=None, environ=named)
         try:
@@ -333,12 +336,18 @@ class _HttpConnection:
     """WSGI application for one connection."""
 
     def __init__(
-        self, site: HttpServer, sock: Any, identified: Callable[[], object], encrypted: TlsSocket | None
+        self,
+        site: HttpServer,
+        sock: Any,
+        identified: Callable[[], object],
+        encrypted: TlsSocket | None,
+        is_admitted: bool,
     ) -> None:
         self._site = site
         self._socket = sock
         self._identified = identified
         self._encrypted = encrypted
+        self._is_admitted = is_admitted
         self._has_page_slot = False
         self.slot: ConcurrencySlot = site._limit.acquire(lambda: shut(sock))
 
@@ -346,6 +355,8 @@ class _HttpConnection:
         path = environ["PATH_INFO"].rstrip("/")
         is_healthy, reason = self._site.health_of(path)
         if is_healthy is None:
+            if not self._is_admitted:
+                return _text_response(start_response, "403 Forbidden", str(other_user_refused()))
             if self._encrypted is None and not self._site._authorizer.accepts_plaintext:
                 return _text_response(start_response, "403 Forbidden", TLS_REQUIRED)
             if self._site._application is not None and self._site._run_blocking is not None:

@@ -5,7 +5,7 @@
     anything else  relayed to the gRPC server behind the port (grpc_server.py), which rejects what is not HTTP/2
 
 If the node has a certificate, connections begin with TLS. It is terminated here (tls_terminator.py), and the bytes
-inside are recognised in the same way.
+inside are recognised in the same way. Otherwise the port serves only some users of the machine (local_users.py).
 
 Frames carry the messages of members and the requests of Python clients. gRPC serves snapshots, backups, other tools
 and languages, and members without frames. The port relays gRPC connections unchanged. Processes of the same machine
@@ -18,6 +18,7 @@ import os
 from _socket import AF_UNIX, IPPROTO_TCP, SHUT_WR, TCP_NODELAY, socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from secrets import token_urlsafe
 from typing import Any
 
@@ -47,6 +48,7 @@ from geraft.transport.protocol.tls_socket import TlsSocket, frame_connection, un
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.serving.grpc_server import LazyGrpcServer
 from geraft.transport.serving.limits import ConcurrencyLimit, client_for_quotas
+from geraft.transport.serving.local_users import LocalUsers, other_user_refused
 from geraft.transport.serving.tls_terminator import HTTP, TlsTerminator, wait_for_protocol
 from geraft.transport.serving.unix_socket import listen_unix
 
@@ -62,9 +64,10 @@ NO_DESCRIPTOR_SECONDS = 0.1
 ServeConnection = Callable[[socket, Callable[[], object]], None]
 """Function that serves a connection from its first byte, and closes it at the end. It calls its second argument once
 the other end is identified. Runs on the hub."""
-ServeHttp = Callable[[socket, Callable[[], object], TlsSocket | None], None]
+ServeHttp = Callable[[socket, Callable[[], object], TlsSocket | None, bool], None]
 """Function that serves an HTTP/1 connection, like ServeConnection. If the client uses TLS, the socket carries the
-decrypted data, and the third argument is the client's TLS connection; otherwise it is None."""
+decrypted data, and the third argument is the client's TLS connection; otherwise it is None. The fourth argument
+is False if the client may only check health and readiness."""
 
 
 class Port:
@@ -74,6 +77,7 @@ class Port:
     relayed_max: maximum number of connections relayed to gRPC.
     frames, http: the servers for frames and for HTTP/1. Connections of a protocol without a server are closed.
     terminator: the object that terminates TLS; None for a node without a certificate.
+    users: the users that are served; None for all.
     """
 
     def __init__(
@@ -85,6 +89,7 @@ class Port:
         frames: ServeConnection | None,
         http: ServeHttp | None,
         terminator: TlsTerminator | None = None,
+        users: LocalUsers | None = None,
     ) -> None:
         self._hub = hub
         self._listeners = listeners
@@ -96,6 +101,7 @@ class Port:
         self._frames = frames
         self._http = http
         self._terminator = terminator
+        self._users = users
         self._logged_at = -LOG_SECONDS
         self._unix_path = ""
         self._serve_unix: ServeConnection | None = None
@@ -165,6 +171,7 @@ class Port:
             sock.setblocking(False)
             if not is_unix:
                 sock.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
+            is_admitted = is_unix or self._users is None or self._users.admits(sock)
             first = wait_for_protocol(self._hub, sock)
             if is_unix and first in (PREFACE[:1], *HTTP):
                 terminator = None  # frames need no TLS there, and HTTP is not served
@@ -174,7 +181,7 @@ class Port:
                     first = terminator.accept_tls(sock)
                 elif first and not terminator.admit_plaintext(sock, first):
                     return
-            serve = self._server_for(first, is_unix)
+            serve = self._server_for(first, is_unix) if is_admitted else self._server_for_other_user(first)
             if serve is not None:
                 handed_on = True
                 serve(sock, identified)
@@ -200,11 +207,27 @@ class Port:
             return None if is_unix else self._serve_http
         return self._relay if first else None
 
-    def _relay(self, sock: socket, identified: Callable[[], object]) -> None:
-        """Relay the connection to the gRPC server, which closes connections that are idle or do not speak HTTP/2."""
+    def _server_for_other_user(self, first: bytes) -> ServeConnection | None:
+        assert self._users is not None
+        if first == PREFACE[:1]:
+            return FrameRouter(self._hub, dict.fromkeys(pb.ItemKind.values(), self._refuse_hello)).serve
+        if first in HTTP:
+            return partial(self._serve_http, is_admitted=False)
+        return partial(self._relay, server=self._users.health_server) if first else None
+
+    def _refuse_hello(self, *hello: object) -> None:
+        error = other_user_refused()
+        self._log_rarely("a process of another user was rejected", error)
+        raise error
+
+    def _relay(self, sock: socket, identified: Callable[[], object], server: LazyGrpcServer | None = None) -> None:
+        """Relay the connection to a gRPC server, which closes connections that are idle or do not speak HTTP/2.
+
+        server: by default the one that has all services of the node.
+        """
         identified()
         try:
-            server_socket = self._grpc_server.server_socket()
+            server_socket = (server or self._grpc_server).server_socket()
         except BaseException as error:  # also when the node stops
             close_socket(sock)
             if not isinstance(error, Exception):
@@ -233,15 +256,15 @@ class Port:
         with terminator.authorizer.registered(caller) as name:
             relay(self._hub, sock, server_socket, self._connections, name, begun)
 
-    def _serve_http(self, sock: socket, identified: Callable[[], object]) -> None:
+    def _serve_http(self, sock: socket, identified: Callable[[], object], is_admitted: bool = True) -> None:
         """Serve HTTP/1. gevent's HTTP server can't use a TlsSocket, so the decrypted data of a TLS connection is
         relayed to it through a socket pair."""
         if self._http is None or not isinstance(sock, TlsSocket):
-            return self._http(sock, identified, None) if self._http is not None else close_socket(sock)
+            return self._http(sock, identified, None, is_admitted) if self._http is not None else close_socket(sock)
         ours, theirs = unix_pair()
         for end in (ours, theirs):
             register_private_descriptor(end.fileno())
-        self._connections.spawn(self._http, theirs, identified, sock)
+        self._connections.spawn(self._http, theirs, identified, sock, is_admitted)
         carry(self._hub, sock, ours, self._connections, sock.recv(PIECE_BYTES_MAX))
 
     def close(self) -> None:
@@ -260,6 +283,8 @@ class Port:
         on the hub."""
         self._connections.kill(timeout=timeout_seconds)
         self._grpc_server.close()
+        if self._users is not None:
+            self._users.health_server.close()
 
 
 HELLO_BYTES_MAX = 4096

@@ -4,9 +4,11 @@ server of the host application."""
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from geraft.common.logs import Logger
+from geraft.common.platform import can_find_users_of_peers
 from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeStopped, UnknownGroup
 from geraft.names import is_loopback, split_address
@@ -33,6 +35,7 @@ from geraft.transport.serving.grpc_server import START_SECONDS, LazyGrpcServer
 from geraft.transport.serving.health import HEALTH_SERVICE, ReflectionService
 from geraft.transport.serving.limits import ConcurrencyLimit, ServerLimits, client_for_quotas
 from geraft.transport.serving.listening_sockets import bind, exposed_without_tls
+from geraft.transport.serving.local_users import HealthOnly, LocalUsers
 from geraft.transport.serving.port import Port, ServeConnection, ServeHttp
 from geraft.transport.serving.tls_terminator import TlsTerminator
 
@@ -211,7 +214,8 @@ class RaftServer:
         """Create the server without binding its port yet.
 
         rpcs_max: the maximum number of RPCs that the handlers serve at a time.
-        insecure: if True, the server may listen without TLS at an address that other machines can reach.
+        insecure: if True, a server without TLS serves all users, and may listen at an address that other machines can
+            reach.
         """
         self._hub = hub
         self._terminator = (
@@ -228,10 +232,12 @@ class RaftServer:
         self._executor = mode.executor(self._rpcs_max)
         self._listen = listen
         self._config = config
-        self._behind: LazyGrpcServer | None = None
+        self._behind: list[LazyGrpcServer] = []
         self._stopped = False
         self.address = ""
         """Address with the actual port; set by `start`."""
+        self.owner = 0
+        """Id of a user that is served besides the process's own. Set it before `start`."""
 
     def start(self) -> None:
         """Bind the port and serve. Port 0 picks a free one. Raises AddressInUse, or ConfigError if this machine does
@@ -252,19 +258,23 @@ class RaftServer:
                 if self._terminator is None and not self._insecure:
                     raise exposed_without_tls(address)
                 log.warning("%s is open without TLS: other machines can take all its data, and the cluster", address)
-            behind = self._behind = LazyGrpcServer(self._served, mode, executor, config, rpcs_max)
+            new_server = partial(LazyGrpcServer, mode=mode, executor=executor, config=config, rpcs_max=rpcs_max)
+            behind, users = new_server(self._served), None
+            if self._terminator is None and not self._insecure and can_find_users_of_peers(listeners[0]):
+                users = LocalUsers(self.owner, new_server(lambda: [HealthOnly(each) for each in self._served()]))
+            self._behind = [behind] if users is None else [behind, users.health_server]
         except BaseException:
             for listener in listeners:
                 listener.close()
             raise
         port = self._port = Port(
-            self._hub, listeners, behind, grpc_server.relayed_max(), self._frames, self._http, self._terminator
+            self._hub, listeners, behind, grpc_server.relayed_max(), self._frames, self._http, self._terminator, users
         )
         self.address = address
         if not self._stopped:
             self._hub.call(port.begin, timeout_seconds=START_SECONDS)
         elif self._port is port:  # the thread that waited for this start was interrupted and called stop() too early
-            self._port = self._behind = None
+            self._port, self._behind = None, []
             for listener in listeners:
                 listener.close()
 
@@ -277,14 +287,14 @@ class RaftServer:
     def stop(self, grace_seconds: float = 0.5, timeout_seconds: float = 5.0) -> None:
         """Accept no more RPCs, and give the running RPCs grace_seconds to finish. Returns within timeout_seconds."""
         self._stopped = True  # before anything else, for a start in progress
-        behind, self._behind = self._behind, None
+        behind, self._behind = self._behind, []
         port, self._port = self._port, None
         try:
             if port is not None:
                 self._hub.call(port.close, timeout_seconds=timeout_seconds)
         finally:
-            if behind is not None:
-                behind.stop(grace_seconds, timeout_seconds)
+            for server in behind:
+                server.stop(grace_seconds, timeout_seconds)
             self._executor.shutdown(wait=False)  # gRPC leaves that to the executor's owner
             if port is not None:
                 self._hub.call(port.end, END_SECONDS, timeout_seconds=timeout_seconds)

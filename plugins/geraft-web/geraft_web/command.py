@@ -18,7 +18,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 import click
 
-from geraft.admin.command import Failed, client_of, cluster_options
+from geraft.admin.command import Failed, client_of, cluster_options, print_secret
 from geraft.admin.local_cluster import LocalCluster, directory_on_disk
 
 REQUEST_SECONDS = 5.0
@@ -105,7 +105,7 @@ def serve(seeds: tuple[str, ...], group: str, port: int, opens: bool) -> None:
         except OSError as error:
             raise Failed(f"can't listen on 127.0.0.1:{port}: {error.strerror}") from None
         url = f"http://127.0.0.1:{server.server_port}/#token={quote(key)}"
-        click.echo(f"{url}\nCtrl-C ends it")
+        print_secret(f"{url}\nCtrl-C ends it")
         try:
             with TemporaryDirectory(prefix="geraft-") as directory:  # readable by its owner only
                 if opens:
