@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -115,7 +114,11 @@ def _node_options(verb: Verb) -> Verb:
 @_name_option
 @_node_options
 @click.option("--replace", "replaces", is_flag=True, help="Replace a database that has tables.")
-@click.option("--rewrite-decimals", is_flag=True, help="Correct decimals that an older SQLite has rounded differently.")
+@click.option(
+    "--rewrite-decimals/--keep-decimals",
+    default=True,
+    help="Correct the last bit of decimals that an older SQLite has rounded differently, so that queries find them.",
+)
 def import_(
     file: Path,
     name: str,
@@ -139,9 +142,6 @@ def import_(
 
     Run the import on one machine only. Writes to FILE after it was copied are not imported.
 
-    The command warns of decimal values that queries would not find, because the SQLite that wrote FILE has rounded them
-    differently.
-
     \b
     Example
       geraft db import db.sqlite3 --data-dir n1
@@ -160,13 +160,8 @@ def import_(
         if replaces and not is_name_certain:
             check_replacement(store, file, name, _databases_of_site(data_dir).names, timeout_seconds)
         options: dict[str, Any] = {"replace": replaces, "rewrite_decimals": rewrite_decimals}
-        with (
-            progress_bars() as show,
-            warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught,
-        ):
+        with progress_bars() as show:
             size_bytes = import_file(store, file, name, timeout=timeout_seconds, on_progress=show, **options)
-    for warning in caught:
-        click.echo(one_line(f"geraft: warning: {warning.message}"), err=True)
     click.echo(one_line(f"database {name}: imported {size_bytes} bytes from {click.format_filename(file)}"))
 
 

@@ -9,7 +9,7 @@ import sqlite3
 import stat
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -17,7 +17,7 @@ from typing import Any, Literal
 import apsw
 
 from geraft.db.connection import Connection
-from geraft.db.decimals import check_decimals
+from geraft.db.decimals import rewrite_misrounded
 from geraft.db.import_space import check_space
 from geraft.errors import Refused
 from geraft.files import new_file, sync
@@ -54,7 +54,7 @@ def import_file(
     name: str = "default",
     *,
     replace: bool = False,
-    rewrite_decimals: bool = False,
+    rewrite_decimals: bool = True,
     timeout: float = 30.0,
     on_progress: OnProgress | None = None,
 ) -> int:
@@ -64,14 +64,15 @@ def import_file(
     store, name, timeout: the same as for connect().
     replace: allow the import to overwrite a database that already has tables.
     rewrite_decimals: SQLite stores decimal numbers as floats, and an older version may have rounded them differently
-    from the version that geraft uses. A query for such a number then misses the row. Pass True to correct such values
-    in decimal and numeric columns. Otherwise they cause a UserWarning.
+    from the version that geraft uses. The import corrects such values in decimal and numeric columns, so that queries
+    still find them. Pass False to keep every bit.
     on_progress: a callback that receives the stages "reading", "checking", "converting" (only if the database page size
     is not 4096), "preparing" and "sending".
 
     The file is not changed, and other processes may use it meanwhile. It is first copied to the temporary directory,
-    and checked there. An index on an expression is rebuilt in the copy if geraft's version of SQLite computes different
-    values for the expression.
+    and checked there. An index on an expression is rebuilt in the copy if geraft's version of SQLite computes other
+    values for it than Python's version. An index that your program has built with a Unicode version of lower() or
+    upper() stays as it is.
 
     rewrite_decimals changes only the last bit of a value, and runs no triggers. It corrects only numbers of up to 15
     significant digits. A column of another type than decimal or numeric stays unchanged, even if a foreign key connects
@@ -82,8 +83,8 @@ def import_file(
     anything:
 
     - OSError if the file is missing.
-    - sqlite3.DatabaseError if the file is damaged or is not a database, or if the corrections of rewrite_decimals would
-      violate a unique constraint.
+    - sqlite3.DatabaseError if the file is damaged or is not a database, if an index depends on another replaced
+      function of SQLite, or if the decimals can't be corrected, for example because of a unique constraint.
     - `Refused` if the target database has tables and `replace` is false.
     - geraft.db.Full if this machine or a majority of the voters has too little disk space. This check precedes the
       copying of the file.
@@ -109,11 +110,9 @@ def import_file(
         file_bytes = page_count * page_bytes
         needs_conversion = page_bytes != PAGE_BYTES  # which may make the file much smaller
         check_room(copy_bytes=file_bytes, new_bytes=0 if needs_conversion else file_bytes)
-        with _checked_copy(path, timeout, report) as source:
+        with _checked_copy(path, timeout, report, rewrite_decimals) as source:
             if needs_conversion:
                 check_room(copy_bytes=0, new_bytes=source.pragma("page_count") * PAGE_BYTES)
-            with _translating_errors(f"nothing was imported, because the decimals of {path} can't be corrected"):
-                check_decimals(source, rewrite=rewrite_decimals)
 
             def overwrite() -> None:
                 _check_empty(not replace and _has_tables(connection), name)
@@ -239,7 +238,10 @@ def find_damage_in_copy(path: str) -> str:
     try:
         with closing(_open_scratch(path)) as copy:
             _report_statements(copy, lambda: None)  # lets Python handle signals
-            return _find_damage(copy)
+            if (damage := _find_damage(copy)) and _is_sound_but_for_indexes(copy):
+                copy.execute("REINDEX EXPRESSIONS")  # the program may have replaced functions of SQLite
+                return _find_damage(copy)
+            return damage
     except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError) as error:
         return str(error)
     except apsw.Error as error:
@@ -273,7 +275,7 @@ def _translating_errors(context: str) -> Iterator[None]:
     """Raise sqlite3.DatabaseError, with the context before the message, for errors of APSW."""
     try:
         yield
-    except apsw.Error as error:
+    except (apsw.Error, UnicodeDecodeError) as error:  # the latter for a name in Latin-1
         raise sqlite3.DatabaseError(f"{context}: {error}") from error
 
 
@@ -292,7 +294,9 @@ def _measure_file(path: str | os.PathLike[str], timeout: float) -> tuple[int, in
 
 
 @contextmanager
-def _checked_copy(path: str | os.PathLike[str], timeout: float, report: OnProgress) -> Iterator[apsw.Connection]:
+def _checked_copy(
+    path: str | os.PathLike[str], timeout: float, report: OnProgress, rewrites_decimals: bool
+) -> Iterator[apsw.Connection]:
     """Yield a temporary copy of an SQLite file, checked for damage and with pages of PAGE_BYTES."""
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-import-"))
@@ -301,8 +305,17 @@ def _checked_copy(path: str | os.PathLike[str], timeout: float, report: OnProgre
         with _translating_errors(f"{path} is damaged"):
             copy = stack.enter_context(closing(_open_scratch(copied)))
             _report_statements(copy, partial(report, "checking", 0, 0))
-            if damage := _find_damage(copy):
+            if (damage := _find_damage(copy)) and not _is_sound_but_for_indexes(copy):
                 raise sqlite3.DatabaseError(f"{path} is damaged: {damage}")
+            if damage and not _reconcile_indexes(copy, copied):
+                raise sqlite3.DatabaseError(
+                    f"{path} is damaged, or its program replaces a function or a collation of SQLite: {damage}. Drop"
+                    " that index in a copy of the file, import the copy, and let your program create the index again"
+                )
+        if rewrites_decimals:
+            advice = "--keep-decimals or rewrite_decimals=False imports them as they are"
+            with _translating_errors(f"nothing was imported, as the decimals of {path} can't be corrected ({advice})"):
+                rewrite_misrounded(copy)
         if copy.pragma("page_size") != PAGE_BYTES:
             _report_statements(copy, partial(report, "converting", 0, 0))
             advice = f"run PRAGMA journal_mode = DELETE, PRAGMA page_size = {PAGE_BYTES} and VACUUM in its program"
@@ -377,12 +390,7 @@ def _choose_mode(path: Path) -> str:
 
 
 def _find_damage(file: apsw.Connection) -> str:
-    """Return the first fault that the strictest possible check finds; "" if there is none.
-
-    If only the content of indexes is wrong, the indexes on expressions are rebuilt, and the check is repeated. An older
-    SQLite computes other values for some expressions: 3.40 converts a float to a text of 15 digits, and APSW's SQLite
-    to one of up to 17.
-    """
+    """Return the first fault that the strictest possible check finds; "" if there is none."""
     for check in CHECKS:
         try:
             rows = file.execute(check).fetchall()
@@ -391,6 +399,31 @@ def _find_damage(file: apsw.Connection) -> str:
                 raise
         else:
             break
-    if check is CHECKS[0] and rows != [("ok",)] and file.pragma("quick_check", 1) == "ok":
-        rows = file.execute(f"REINDEX EXPRESSIONS; {check}").fetchall()
     return "" if rows in ([], [("ok",)]) else str(rows[0][0])
+
+
+def _is_sound_but_for_indexes(file: apsw.Connection) -> bool:
+    with suppress(apsw.SQLError):
+        return bool(file.pragma("quick_check", 1) == "ok")
+    return False
+
+
+def _reconcile_indexes(file: apsw.Connection, path: str) -> bool:
+    """Find out why the content of an index differs from its table, and return whether the file can be used then.
+
+    If Python's SQLite finds no fault, the versions differ, and the indexes on expressions are rebuilt. For example,
+    3.40 converts a float to a text of 15 digits, and APSW's SQLite to one of up to 17. Otherwise the program may have
+    replaced lower() and upper(), which change only ASCII letters. Its indexes must then stay as they are.
+    """
+    with suppress(sqlite3.Error), closing(sqlite3.Connection(path)) as older:
+        older.execute("PRAGMA ignore_check_constraints = ON")
+        if older.execute(CHECKS[0]).fetchall() == [("ok",)]:
+            file.execute("REINDEX EXPRESSIONS")
+            return not _find_damage(file)
+    for name in ("lower", "upper"):
+        file.create_scalar_function(name, partial(_change_case, name), 1, deterministic=True)
+    return not _find_damage(file)
+
+
+def _change_case(method: str, value: Any) -> Any:
+    return None if value is None else getattr(str(value), method)()

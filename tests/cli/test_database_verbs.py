@@ -119,19 +119,18 @@ def test_file_is_imported_on_one_node_and_exported_on_another(
     assert "not a database" in failed(geraft("db", "import", str(copy), "--name", "new", *of_node(running, "n1")))
 
 
-def test_import_warns_of_misrounded_decimals_unless_it_rewrites_them(
+def test_import_rewrites_misrounded_decimals_unless_it_must_keep_them(
     geraft: Command, running: ForkedCluster, tmp_path: Path
 ) -> None:
     with closing(sqlite3.connect(tmp_path / "db")) as file, file:
         file.execute("CREATE TABLE places (latitude decimal)")
         file.execute("INSERT INTO places VALUES (?)", (48.001417000000004,))  # SQLite 3.40 stores this for 48.001417
     arguments = ("db", "import", str(tmp_path / "db"), "--name", "atlas", *of_node(running, "n1"))
-    done = geraft(*arguments)
-    assert "imported" in succeeded(done)
-    assert_one_line(done.stderr)
-    assert done.stderr.startswith("geraft: warning: ") and '1 in "places"."latitude"' in done.stderr
-    done = geraft(*arguments, "--replace", "--rewrite-decimals")
-    assert (done.returncode, done.stderr) == (0, "")
+    for options, expected in ((), 48.001417), (("--replace", "--keep-decimals"), 48.001417000000004):
+        assert "imported" in succeeded(geraft(*arguments, *options))
+        succeeded(geraft("db", "export", str(tmp_path / "out"), "--force", *arguments[3:]))
+        with closing(sqlite3.connect(tmp_path / "out")) as file:
+            assert file.execute("SELECT * FROM places").fetchall() == [(expected,)]
 
 
 def test_import_shows_its_progress_on_a_terminal(running: ForkedCluster, tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import random
 import sqlite3
-import warnings
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -21,7 +20,7 @@ from geraft.db import import_file
 from geraft.structures import Structures
 from geraft.testing.ports import free_addresses
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("error::UserWarning")]  # a node on a real disk
+pytestmark = pytest.mark.slow  # a node on a real disk
 
 TEXT = "48.001417"
 OLD = 48.001417000000004
@@ -56,17 +55,10 @@ def rows_of(store: Structures, path: Path, sql: str, *values: object) -> list[An
         return connection.execute(sql, values).fetchall()
 
 
-def test_import_warns_of_misrounded_decimals_and_keeps_them(store: Structures, path: Path) -> None:
-    make_file(
-        path,
-        """CREATE TABLE "pla\x1bces" (x decimal, y NUMERIC(9, 6), price decimal, measured real);
-        INSERT INTO "pla\x1bces" VALUES (old(), old(), 19.99, old()), (-old(), 1, 19.99 * 1.1, old())""",
-    )
-    with pytest.warns(UserWarning, match="get_or_create.*--replace --rewrite-decimals") as caught:
-        import_file(store, path, path.stem)
-    assert r': 2 in "pla\x1bces"."x", 1 in "pla\x1bces"."y". ' in str(caught[0].message)
-    assert caught[0].filename == __file__
-    assert rows_of(store, path, 'SELECT x FROM "pla\x1bces"') == [(OLD,), (-OLD,)]
+def test_import_can_keep_misrounded_decimals(store: Structures, path: Path) -> None:
+    make_file(path, "CREATE TABLE places (x decimal); INSERT INTO places VALUES (old())")
+    import_file(store, path, path.stem, rewrite_decimals=False)
+    assert rows_of(store, path, "SELECT x FROM places") == [(OLD,)]
 
 
 @pytest.mark.parametrize(("page_bytes", "collation"), [(1024, "nocase"), (4096, "own")])
@@ -89,7 +81,7 @@ def test_rewrite_changes_only_the_misrounded_decimals(
         INSERT INTO sqlite_master VALUES ('table', 'v', 'v', 0, 'CREATE VIRTUAL TABLE v USING unknown (x decimal)')""",
     )
     before = path.read_bytes()
-    import_file(store, path, path.stem, rewrite_decimals=True)
+    import_file(store, path, path.stem)
     assert rows_of(store, path, 'SELECT * FROM "a ""b""?" WHERE "c"";" = ?', TEXT) == [(NEW, NEW)]
     assert rows_of(store, path, "SELECT * FROM visits") == [(NEW, OLD, NEW)]
     assert rows_of(store, path, "SELECT x FROM odd WHERE rowid IN (5, 6, 8)") == [(math.inf,), (0.1 + 0.2,), (NEW,)]
@@ -103,14 +95,20 @@ def test_rewrite_that_violates_a_unique_constraint_imports_nothing(store: Struct
     with closing(sqlite3.connect(path)) as file, file:
         file.execute("INSERT INTO places VALUES (?)", (NEW,))
     with pytest.raises(sqlite3.DatabaseError, match=r"nothing was imported.*UNIQUE constraint failed: places\.x"):
-        import_file(store, path, path.stem, rewrite_decimals=True)
+        import_file(store, path, path.stem)
     assert rows_of(store, path, "SELECT * FROM sqlite_schema") == []
 
 
-def test_file_that_cannot_be_searched_is_imported_with_a_warning(store: Structures, path: Path) -> None:
+def test_file_that_cannot_be_searched_is_imported_only_unchanged(store: Structures, path: Path) -> None:
     make_file(path, "CREATE TABLE places (name COLLATE own PRIMARY KEY, x decimal) WITHOUT ROWID")
-    with pytest.warns(UserWarning, match="could not be checked"):
-        assert import_file(store, path, path.stem) > 0
+    with pytest.raises(sqlite3.DatabaseError, match="--keep-decimals"):
+        import_file(store, path, path.stem)
+    assert import_file(store, path, path.stem, rewrite_decimals=False) > 0
+
+
+def test_correct_decimals_need_no_function_of_the_program(store: Structures, path: Path) -> None:
+    make_file(path, "CREATE TABLE t (x decimal); CREATE INDEX i ON t (x || '' COLLATE own); INSERT INTO t VALUES (1.5)")
+    assert import_file(store, path, path.stem) > 0
 
 
 def test_every_number_that_this_python_has_stored_is_found_after_a_rewrite(store: Structures, path: Path) -> None:
@@ -119,19 +117,21 @@ def test_every_number_that_this_python_has_stored_is_found_after_a_rewrite(store
     with closing(sqlite3.connect(path)) as file, file:
         file.execute("CREATE TABLE numbers (x decimal, text text)")
         file.executemany("INSERT INTO numbers VALUES (?, ?)", zip(texts, texts, strict=True))
-    import_file(store, path, path.stem, rewrite_decimals=True)
+    import_file(store, path, path.stem)
     assert rows_of(store, path, "SELECT text FROM numbers WHERE x != CAST(text AS REAL)") == []
 
 
-def test_prices_and_computed_prices_cause_no_warning(store: Structures, path: Path) -> None:
+def test_prices_and_computed_prices_stay_unchanged(store: Structures, path: Path) -> None:
     make_file(
         path,
         """CREATE TABLE goods (price decimal, raised decimal);
         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000)
         INSERT INTO goods SELECT printf('%d.%02d', i / 100, i % 100), i / 100.0 * 1.1 FROM n""",
     )
-    with warnings.catch_warnings(action="error", category=UserWarning):
-        import_file(store, path, path.stem)
+    import_file(store, path, path.stem)
+    with closing(sqlite3.connect(path)) as file:
+        before = file.execute("SELECT * FROM goods").fetchall()
+    assert rows_of(store, path, "SELECT * FROM goods") == before
 
 
 @pytest.mark.parametrize("indexed", ["x || ''", "text"], ids=["expression", "generated-column"])
@@ -154,3 +154,34 @@ def test_wrong_content_of_an_index_on_a_column_is_still_damage(store: Structures
     )
     with pytest.raises(sqlite3.DatabaseError, match="is damaged"):
         import_file(store, path, path.stem)
+
+
+def with_function(connection: Any, name: str, function: Any) -> Any:
+    connection.create_function(name, 1, function, deterministic=True)
+    return connection
+
+
+@pytest.mark.parametrize("page_bytes", [1024, 4096])
+@pytest.mark.parametrize("name", ["lower", "upper"])
+def test_index_on_a_unicode_function_stays(store: Structures, path: Path, name: str, page_bytes: int) -> None:
+    with closing(with_function(sqlite3.connect(path), name, getattr(str, name))) as file, file:
+        file.executescript(
+            f"""PRAGMA page_size = {page_bytes};
+            CREATE TABLE users (name text, x decimal); CREATE UNIQUE INDEX i ON users ({name}(name), x)"""
+        )
+        file.execute("INSERT INTO users VALUES ('Иван', ?)", [OLD])
+    import_file(store, path, path.stem)
+    with closing(with_function(geraft.db.connect(store, path.stem), name, getattr(str, name))) as connection:
+        query = f"SELECT name FROM users INDEXED BY i WHERE {name}(name) = {name}('иВАН') AND x = ?"
+        assert connection.execute(query, [TEXT]).fetchall() == [("Иван",)]
+        assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+@pytest.mark.parametrize(("name", "function"), [("lower", str.casefold), ("trim", str.strip)])
+def test_index_on_another_replaced_function_is_refused(store: Structures, path: Path, name: str, function: Any) -> None:
+    with closing(with_function(sqlite3.connect(path), name, function)) as file, file:
+        file.executescript(f"CREATE TABLE streets (name text); CREATE INDEX by_name ON streets ({name}(name))")
+        file.execute("INSERT INTO streets VALUES ('Straße\n')")
+    with pytest.raises(sqlite3.DatabaseError, match=r"replaces a function.*by_name\. Drop that index"):
+        import_file(store, path, path.stem)
+    assert rows_of(store, path, "SELECT * FROM sqlite_schema") == []
