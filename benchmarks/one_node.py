@@ -77,8 +77,9 @@ class Project:
     """A new Django project. The constructor migrates it, which also compiles the modules that its commands import."""
 
     def __init__(self, name: str, folder: Path, tree: Path | None) -> None:
-        self._folder, self._data, self._environment = folder, folder / "data", environment_for(tree)
+        self._folder, self._data, self._environment = folder / "code", folder / "data", environment_for(tree)
         self._data.mkdir(parents=True)
+        self._folder.mkdir()
         self._run("-m", "django", "startproject", "project", ".")
         if name == SQLITE:
             self._append("settings.py", SQLITE_SETTINGS)

@@ -37,7 +37,7 @@ from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import LOG_NAMES, RaftStorage, SqliteStorage
 from geraft.storage.app_record import check_app_record
 from geraft.storage.disk import DiskStorage
-from geraft.storage.node_files import kinds_of_other_logs
+from geraft.storage.node_files import hide_from_git, kinds_of_other_logs
 from geraft.threads.late_imports import late_import
 from geraft.threads.native import fork_generation
 from geraft.transport.serving.listening_sockets import bind
@@ -252,6 +252,7 @@ def open(
         app_modules=("geraft.pages.extension",) if apps.kind is not None else (),
         stop_timeout_seconds=(config or Config()).stop_timeout_seconds,
     ).start()
+    hide_from_git(directory)
     edit_check.on_opened(node, may_run_node=role != "attach")
     if launcher is not None:
         observers.add(node)

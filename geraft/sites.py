@@ -6,9 +6,8 @@ SiteSettings converts and checks the values that a framework provides. `Site` op
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple
 
 from geraft.backups.settings import KEEP_DAYS, SEGMENT_SECONDS, ContinuousBackup
@@ -283,8 +282,11 @@ class SiteSettings(NamedTuple):
     """The checked settings of a site. The manual writes their names in upper case."""
 
     directory: str = ""
-    """The data directory, where the node stores all data. Keep it outside your code, because a deploy may replace that.
-    Required."""
+    """The data directory, where the node stores all data. Required for the first use of the data.
+
+    It must be an absolute path outside the project, because a deploy may replace the project. It may lie within the
+    project only if a mount point is between them, or if the project is `/` or the home directory.
+    """
     id: str = ""
     """The name of the node in the cluster. It can't change after the first start. Default: detected.
 
@@ -328,7 +330,7 @@ class SiteSettings(NamedTuple):
     5."""
     consistency: Literal["linearizable", "request", "lease", "stale", "own_writes"] = "linearizable"
     """How a read makes sure that its data is current: `linearizable`, `lease`, `stale`, `request` or `own_writes`
-    (docs/concepts/consistency.md). Most sites should use `lease`."""
+    (docs/concepts/consistency.md)."""
     exactly_once: bool = False
     """Retry an interrupted write to a structure or a replicated object, and apply it only once. Databases, caches and
     sessions always do this."""
@@ -384,25 +386,6 @@ class SiteSettings(NamedTuple):
     def has_several_members(self) -> bool:
         return len(self.members or ()) > 1 or bool(self.join)
 
-    def risk_of_deploys(self, code_directories: Iterable[str | os.PathLike[str]]) -> str:
-        """Return a warning if the node's directory lies within the site's project; else "".
-
-        code_directories: directories of the site's code. If such a directory is a Python package, the parent directory
-        of the top-level package is checked instead.
-        """
-        directory = Path(self.directory).resolve()
-        for given in code_directories:
-            project = Path(given).resolve()
-            while project.name and _is_package(project):
-                project = project.parent
-            if project.name and directory.is_relative_to(project):
-                return (
-                    f"{self.setting_format.format('DIRECTORY')} is {directory}, within the project {project}. A deploy"
-                    " that replaces the project loses the data: stop the site, move the directory out of the project,"
-                    " and let the setting name the new place"
-                )
-        return ""
-
     def of_node(self, app: Callable[[], Any]) -> Site:
         """Return the settings that open the node of this Flask or Django site.
 
@@ -416,12 +399,6 @@ class SiteSettings(NamedTuple):
             )
         own: dict[str, Any] = {"app": app, "timeout_seconds": self.open_timeout_seconds, "backup": backup}
         return Site(**shared | own)
-
-
-def _is_package(directory: Path) -> bool:
-    """Return whether the directory is a package within a project. Some projects have an __init__.py at their root."""
-    is_root = any(os.path.exists(directory / name) for name in ("manage.py", "pyproject.toml", ".git"))
-    return os.path.exists(directory / "__init__.py") and not is_root
 
 
 def read_setting(name: str, value: Any) -> Any:

@@ -1,4 +1,6 @@
-"""Run the site from the root of the clone: python examples/django_site/manage.py runserver
+"""Run the site from the root of the clone:
+
+    GERAFT_DIRECTORY=~/example-data/shop python examples/django_site/manage.py runserver
 
 Then open http://127.0.0.1:8000 in a browser. The pages below /orders/ need the command `migrate` first.
 """

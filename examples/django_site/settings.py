@@ -1,6 +1,5 @@
 """Models, sessions and cache live in the processes of the site: there is no database server and no Redis."""
 
-import os
 from pathlib import Path
 
 BASE_DIR = Path(__file__).resolve().parent
@@ -17,8 +16,7 @@ SESSION_ENGINE = "geraft_django.sessions"  # it needs no table, so the first pag
 INSTALLED_APPS = [*INSTALLED_APPS, "geraft_django"]
 MIDDLEWARE = ["geraft_django.middleware.GeraftMiddleware", *MIDDLEWARE]
 DATABASES["default"].update(ENGINE="geraft_django.db", NAME="default", OPTIONS={})
-GERAFT = {"ROLE": "spawn", "CONSISTENCY": "lease"}
-GERAFT["DIRECTORY"] = os.environ.get("GERAFT_DIRECTORY", BASE_DIR / "data" / "n1")
+GERAFT = {"ROLE": "spawn"}
 
 CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
 STORAGES = {

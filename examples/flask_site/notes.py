@@ -2,21 +2,18 @@
 
 Run it from the root of the clone:
 
-    gunicorn --chdir examples/flask_site -w 4 notes:app
+    GERAFT_DIRECTORY=~/example-data/notes gunicorn --chdir examples/flask_site -w 4 notes:app
 
 Write and read a note:
 
     curl -X PUT -d green http://127.0.0.1:8000/color; curl http://127.0.0.1:8000/color
 """
 
-import os
-
 from flask import Flask, request
 from geraft_flask import Geraft, current_geraft
 
 app = Flask(__name__)
-app.config.update(GERAFT_ROLE="spawn", GERAFT_CONSISTENCY="lease")
-app.config["GERAFT_DIRECTORY"] = os.environ.get("GERAFT_DIRECTORY", "data/n1")
+app.config["GERAFT_ROLE"] = "spawn"
 Geraft(app)
 
 

@@ -1,13 +1,10 @@
 """A Django site in one file, whose state is the RaftApp in stock.py.
 
-    gunicorn --chdir examples/stock_sites -w 2 django_shop:app
+    GERAFT_DIRECTORY=~/example-data/django-stock gunicorn --chdir examples/stock_sites -w 2 django_shop:app
     curl -d 5 http://127.0.0.1:8000/stock/tea; curl http://127.0.0.1:8000/stock/tea
 
-This file is also the site's manage.py: `python django_shop.py geraft status` shows the cluster.
+This file is also the site's manage.py: with the same variable, `python django_shop.py geraft status` shows the cluster.
 """
-
-import os
-from pathlib import Path
 
 from django.conf import settings
 from django.core.management import execute_from_command_line
@@ -23,12 +20,7 @@ settings.configure(
     ROOT_URLCONF=__name__,
     INSTALLED_APPS=["geraft_django"],
     MIDDLEWARE=["geraft_django.middleware.GeraftMiddleware"],
-    GERAFT={
-        "APP": "stock.Stock",
-        "DIRECTORY": os.environ.get("GERAFT_DIRECTORY", Path(__file__).resolve().parent / "data" / "django"),
-        "ROLE": "spawn",
-        "EXACTLY_ONCE": True,
-    },
+    GERAFT={"APP": "stock.Stock", "ROLE": "spawn", "EXACTLY_ONCE": True},
 )
 app = get_wsgi_application()
 

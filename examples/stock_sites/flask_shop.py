@@ -1,12 +1,10 @@
 """A Flask site whose state is the RaftApp in stock.py.
 
-    gunicorn --chdir examples/stock_sites -w 2 flask_shop:app
+    GERAFT_DIRECTORY=~/example-data/flask-stock gunicorn --chdir examples/stock_sites -w 2 flask_shop:app
     curl -d 5 http://127.0.0.1:8000/stock/tea; curl http://127.0.0.1:8000/stock/tea
 
-In this folder, `flask --app flask_shop geraft status` shows the cluster.
+In this folder and with the same variable, `flask --app flask_shop geraft status` shows the cluster.
 """
-
-import os
 
 from flask import Flask, request
 from geraft_flask import Geraft, pages
@@ -14,7 +12,6 @@ from stock import Stock
 
 app = Flask(__name__)
 app.config.update(GERAFT_ROLE="spawn", GERAFT_EXACTLY_ONCE=True)
-app.config["GERAFT_DIRECTORY"] = os.environ.get("GERAFT_DIRECTORY", "data/flask")
 stock = Geraft(app, Stock)
 app.register_blueprint(pages)
 

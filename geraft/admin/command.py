@@ -467,8 +467,17 @@ def seeds_option[Verb: Callable[..., Any]](verb: Verb) -> Verb:
         show_envvar=True,
         default="127.0.0.1:7001",
         show_default=True,
+        callback=_check_seeds,
         help="Addresses of some members. One that answers is enough.",
     )(verb)
+
+
+def _check_seeds(context: click.Context, option: click.Parameter, seeds: Any) -> Any:
+    """Refuse the default address for a site without a directory, because another cluster may listen there."""
+    site = current_site()
+    if site and not site.directory and context.get_parameter_source("seeds") is click.core.ParameterSource.DEFAULT:
+        raise click.UsageError("the site has no data directory: set GERAFT_DIRECTORY, or give --seeds")
+    return seeds
 
 
 def group_option[Verb: Callable[..., Any]](verb: Verb) -> Verb:

@@ -20,7 +20,7 @@ from geraft.admin.command import Failed
 from geraft.cli.log_stores import logs_in
 from geraft.errors import StorageLocked
 from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
-from geraft.storage.node_files import RESTORING
+from geraft.storage.node_files import RESTORING, hide_from_git
 from geraft.storage.ownership import keep_owner
 from geraft.storage.set_aside import LOG_SUFFIXES, SET_ASIDE, STATE_NAMES
 from geraft.storage.store_lock import lock_directory
@@ -81,6 +81,7 @@ def restoring(data_dir: Path, log_name: str) -> Iterator[Path]:
                         directory.rmdir()
             raise
         _move_in(temporary, data_dir, log_name)
+    hide_from_git(data_dir)
 
 
 def _move_in(temporary: Path, data_dir: Path, log_name: str) -> None:

@@ -109,6 +109,12 @@ class DataOptions:
             self.storage, self.data_dir, self.sync, self.factory, self.snapshots, is_default_app=self.is_default_app
         )
 
+    def hide_from_git(self) -> None:
+        from geraft.storage.node_files import hide_from_git
+
+        if self.data_dir is not None and self.storage != "memory":
+            hide_from_git(self.data_dir)
+
 
 @click.command()
 @click.option(
@@ -419,6 +425,7 @@ def _run_node(
         try:
             with explain_first_start(member.bootstrap, member.join), explain_state_errors(data.data_dir):
                 node.start()
+            data.hide_from_git()
             signals.note_started()
             if callers is not None:
                 _start_callers(node, callers)
@@ -466,6 +473,7 @@ def _run_groups(
             )
             with explain_first_start(member.bootstrap, member.join), explain_state_errors(data.data_dir):
                 node.start()
+        data.hide_from_git()
         signals.note_started()
         nodes = list(host.nodes.values())
         held = f"groups {', '.join(groups)}" if len(groups) <= 10 else f"{len(groups)} groups"

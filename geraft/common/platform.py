@@ -571,3 +571,12 @@ def stands_still(process: int) -> bool:
 def _ask_ps(process: int, column: str, options: str = "") -> str:
     with os.popen(f"ps {options} -o {column}= -p {process:d}") as answer:
         return answer.read().strip()
+
+
+def file_systems() -> dict[str, str]:
+    """Return the types of the mounted file systems, such as ext4, by their mount points; {} on macOS."""
+    try:
+        with open("/proc/self/mounts", errors="surrogateescape") as file:
+            return {point.replace("\\040", " "): kind for _, point, kind, *_ in map(str.split, file)}
+    except OSError:
+        return {}

@@ -25,6 +25,7 @@ from geraft.settings.reader import site_variables
 from geraft.settings.url_sites import read_url_settings, site_of_url
 from geraft.simple import SimpleRaftApp
 from geraft.sites import NODE_FINDERS, Site, SiteNode, SiteSettings
+from geraft.storage.node_files import GIT_IGNORE
 from geraft.storage.store_lock import is_held
 from geraft.structures import Structures
 from geraft.threads.native import monotonic
@@ -136,7 +137,7 @@ class UrlNode(NamedTuple):
 
     def _file_names(self) -> set[str]:
         try:
-            return set(os.listdir(self.directory)) - {"lost+found"}  # a new volume has this entry
+            return set(os.listdir(self.directory)) - {"lost+found", GIT_IGNORE}  # in a new volume; after `rm *`
         except FileNotFoundError:
             raise ConfigError(
                 f"there is no directory {self.directory}: correct the URL, whose path is absolute, or create the"

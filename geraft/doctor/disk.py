@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from geraft.common.platform import sync_content
+from geraft.common.platform import file_systems, sync_content
 from geraft.doctor.findings import Finding, with_unit
 
 SYNCS = 40
@@ -130,16 +130,5 @@ def check(disk: DiskReport) -> Iterator[Finding]:
 
 def filesystem_of(path: Path) -> str:
     """Type of the file system that holds the path, such as ext4; "" if unknown."""
-    longest, kind = "", ""
-    try:
-        lines = Path("/proc/self/mounts").read_text().splitlines()
-    except OSError:
-        return ""
-    real = str(path.resolve())
-    for line in lines:
-        _, mounted_on, found, *_ = line.split()
-        mounted_on = mounted_on.replace("\\040", " ")
-        inside = real == mounted_on or real.startswith(mounted_on.rstrip("/") + "/")
-        if inside and len(mounted_on) >= len(longest):
-            longest, kind = mounted_on, found
-    return kind
+    kinds, real = file_systems(), path.resolve()
+    return next((kinds[str(one)] for one in (real, *real.parents) if str(one) in kinds), "")

@@ -1,6 +1,7 @@
 """Internal. Code that the plugins for Django and Flask share, so that both kinds of sites behave alike.
 
 site_store    opens the replicated object of a site, and applies the site's options for calls
+site_directory  refuses a data directory that a deploy could delete
 node_options  applies those options to the node of a site whose state machine is no replicated object
 preloading    loads in advance the code that the services of a site will need
 own_class     keeps the settings alone from opening the directory of a site's own class

@@ -7,18 +7,16 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from geraft.app import AppHandle, RaftApp
-from geraft.common.logs import Logger
 from geraft.frameworks.first_leader import FirstLeaderWait
 from geraft.frameworks.node_options import bind_options
 from geraft.frameworks.own_class import mark_own_class
+from geraft.frameworks.site_directory import check_directory
 from geraft.objects.replicated import ReplicatedObject
 from geraft.settings.backup_record import record_backup
 from geraft.simple import SimpleRaftApp
 from geraft.sites import OWN_WRITES, SiteSettings, consistency_of_structures
 from geraft.structures import Structures
 from geraft.web import Visits
-
-log = Logger(__name__)
 
 
 def open_store(
@@ -30,12 +28,11 @@ def open_store(
 ) -> Any:
     """Run the site's node or attach to it, and return its object. Blocks and raises like geraft.open().
 
-    code_directories: directories of the site's code, in which the node's directory should not lie.
+    code_directories: directories of the site's code, in which the node's directory must not lie.
     is_serving: a function that returns whether this process has begun a request, and so waits for no first leader.
     site_keys: the result of mark_site_keys(). The keys themselves would appear in the variables of a traceback.
     """
-    if settings.has_several_members and (risk := settings.risk_of_deploys(code_directories)):
-        log.warning("%s", risk)
+    check_directory(settings, code_directories)
     site = settings.of_node(app)
     opened = site.open(site_keys)
     if site.backup is not None:

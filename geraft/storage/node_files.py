@@ -6,9 +6,11 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from glob import glob
 from pathlib import Path
 
+from geraft.files import open_file
 from geraft.storage.base import LOG_NAMES, RaftStorage
 
 STORE_SUFFIXES = (
@@ -41,6 +43,7 @@ TRANSIENT_SUFFIXES = (
 """Suffixes of further files beside a log, which hold none of its data."""
 RESTORING = ".restoring"
 """Subdirectory of a data directory that exists from the first step of a restore until the log is in place."""
+GIT_IGNORE = ".gitignore"
 
 SUFFIXES = "|".join(map(re.escape, STORE_SUFFIXES + TRANSIENT_SUFFIXES))
 LOGS = "|".join(map(re.escape, LOG_NAMES.values()))
@@ -49,6 +52,21 @@ NODE_FILE = re.compile(
     r"|snapshots/snapshot-\d+|databases/.+\.(?:pages|data)(?:-\w+)?|data\.db(?:-wal|-shm|-journal)?"
 )
 """Paths relative to a data directory."""
+
+
+def hide_from_git(directory: str | os.PathLike[str]) -> None:
+    """Give a data directory a .gitignore, so that git neither commits its files nor deletes them with `clean -d`.
+
+    An existing file stays. A directory that also holds the user's code gets none, because git would ignore that too.
+    """
+    with suppress(OSError):
+        if not (
+            os.path.samefile(directory, ".") or glob("*.py", root_dir=directory) or glob(".git", root_dir=directory)
+        ):
+            with open(
+                open_file(os.path.join(directory, GIT_IGNORE), os.O_WRONLY | os.O_CREAT | os.O_EXCL), "w"
+            ) as file:
+                file.write("*\n")
 
 
 def check_no_node_file(path: str | os.PathLike[str]) -> None:

@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 
 import geraft
 from geraft.cli import main
@@ -32,7 +33,7 @@ class Shop(Structures):
     pass
 
 app = Flask(__name__)
-app.config.update(GERAFT_DIRECTORY="n1", GERAFT_MEMBERS=os.environ["LIST"], SQLALCHEMY_DATABASE_URI="sqlite+geraft://")
+app.config.update(GERAFT_DIRECTORY="~/n1", GERAFT_MEMBERS=os.environ["LIST"], SQLALCHEMY_DATABASE_URI="sqlite+geraft://")
 """
 CREATE_ALL = """
 from flask_sqlalchemy import SQLAlchemy
@@ -153,7 +154,7 @@ def test_help_and_unknown_verbs_open_no_node() -> None:
 
 
 def test_each_prefix_has_the_command_of_its_own_node() -> None:
-    bank = f"app.config.update(BANK_DIRECTORY='bank', BANK_LISTEN='{free_addresses(1)[0]}')\n"
+    bank = f"app.config.update(BANK_DIRECTORY='~/bank', BANK_LISTEN='{free_addresses(1)[0]}')\n"
     code = FLASK + bank + "Geraft(app, prefix='BANK').object.dict('accounts')['ann'] = 1" + CATCHING
     assert "n1 holds no node" in run(code, "geraft db export copy", status=1)
     assert "accounts" in run(code, "bank data")

@@ -41,6 +41,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")]),
+        "HOME": str(tmp_path),
         "GERAFT_MEMBERS": f"n1={free_addresses(1)[0]}",  # address of the sites
     }
     started: list[subprocess.Popen[str]] = []
@@ -48,7 +49,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     def start(command: str, stdout: int = subprocess.PIPE) -> subprocess.Popen[str]:
         started.append(
             subprocess.Popen(
-                ["sh", "-c", f"exec {command}"],
+                ["bash", "-c", f"exec env {command}"],
                 cwd=tmp_path,
                 env=environment,
                 stdout=stdout,

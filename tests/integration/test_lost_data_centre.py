@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 from web_sites import ask
 
 from geraft import Client

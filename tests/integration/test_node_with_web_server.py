@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 from web_sites import ask, running
 
 from geraft.node.candidates import Candidacy, read_candidates
@@ -44,10 +45,10 @@ from geraft_flask import Geraft
 from till import Till
 
 app = Flask(__name__)
-app.config["GERAFT_DIRECTORY"] = "too early"
+app.config["GERAFT_DIRECTORY"] = "~/too early"
 geraft = Geraft(app, Till)
 time.sleep(0.2)  # a node that starts during the import gets the wrong directory
-app.config["GERAFT_DIRECTORY"] = "n1"
+app.config["GERAFT_DIRECTORY"] = "~/n1"
 app.add_url_rule("/order", "order", lambda: str(geraft.object.order("tea")))
 app.add_url_rule("/master", "master", lambda: str(os.getppid()))
 """
@@ -205,7 +206,6 @@ def test_site_serves_while_its_node_can_not_start_and_tries_again(site: Site, mo
         site.get("/master")
         obstacle.unlink()
         wait_until("the node runs", site.node, 60)
-        assert f"GERAFT_DIRECTORY is {obstacle}, within the project" in log.read_text()
 
 
 def test_script_that_imports_a_server_opens_nothing(site: Site) -> None:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 from web_sites import running, wait_until_it_serves
 
 import geraft

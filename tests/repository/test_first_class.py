@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 
 from geraft.testing.cluster import free_addresses
 

@@ -1,7 +1,7 @@
 """geraft in a Django site: models, cache, sessions, locks and replicated state in the processes of the site itself.
 
     INSTALLED_APPS = [..., "geraft_django"]
-    GERAFT = {"DIRECTORY": BASE_DIR / "n1", "MEMBERS": "n1=10.0.0.1:7001,n2=...,n3=...", "SECRET": ...}
+    GERAFT = {"ROLE": "spawn"}  # the variable GERAFT_DIRECTORY names the data directory
 
     from geraft_django import store
 

@@ -43,7 +43,7 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
         run_before_first_query(arguments)
 
     def ready(self) -> None:
-        from geraft_django.checks import check_deployment, check_settings, database_entries
+        from geraft_django.checks import check_settings, database_entries
         from geraft_django.options import check_backend_options
 
         check_backend_options()
@@ -52,10 +52,13 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
             with suppress(ImproperlyConfigured):  # the checks or the first use report it
                 connections[alias]  # loads the backend, which guards NAME and `migrate`
                 modules.append("geraft_django.db.pool")
+        if self.apps.is_installed("dbbackup") and database_entries():
+            from geraft_django.db.dbbackup import install
+
+            install()
         for site in conf.loaded_sites():
             preload(site.role, modules)
         register(check_settings, "geraft")
-        register(check_deployment, "geraft", deploy=True)
         setting_changed.connect(_setting_changed, dispatch_uid=__name__)
         open_with_web_server(_open_node, _import_views)
 

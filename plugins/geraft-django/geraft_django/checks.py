@@ -20,6 +20,7 @@ from django.views import static
 
 from geraft.backups.settings import ContinuousBackup
 from geraft.errors import ConfigError, GeraftError
+from geraft.frameworks.site_directory import check_directory
 from geraft.node.arguments import checked_arguments
 from geraft.sites import OWN_WRITES, PER_REQUEST, SETTING_NAMES, Site, SiteSettings, read_setting
 from geraft_django import conf
@@ -57,17 +58,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         *_uploads(),
         *_copies_of_uploads(),
         *_backup(given),
-        *_dbbackup(),
     ]
-
-
-def check_deployment(app_configs: Any, **_: Any) -> list[CheckMessage]:
-    """Check what is right on a laptop, but not in production."""
-    try:
-        risk = conf.read_settings().risk_of_deploys(conf.code_directories())
-    except ImproperlyConfigured:
-        return []  # check_settings reports it
-    return [Warning(risk, id="geraft.W009")] if risk else []
 
 
 def _node(given: SiteSettings) -> Iterator[CheckMessage]:
@@ -76,7 +67,8 @@ def _node(given: SiteSettings) -> Iterator[CheckMessage]:
         if getattr(settings, "GERAFT", {}).get("APP"):
             yield from _app(conf.read_app())
         site = given.of_node(object)  # the other checks need no class
-        id = site.id or next(iter(site.members or ()), "") or site.node_id()  # the settings must fit any machine
+        id = site.id or next(iter(site.members or ()), "")  # the settings must fit any machine
+        id = id or (site.node_id() if site.directory else "n1")
         checked_arguments(
             id=id,
             bootstrap=site.first_members(id),
@@ -85,7 +77,8 @@ def _node(given: SiteSettings) -> Iterator[CheckMessage]:
             advertise=site.advertise,
             secret="" if site.tls_dir else site.secret,
         )
-        yield from _this_machine(site)
+        if given.directory:  # a build or a test run needs none
+            yield from _this_machine(given, site)
     except (GeraftError, ImproperlyConfigured) as error:
         yield Error(f"GERAFT: {error}", id="geraft.E002")
 
@@ -120,7 +113,7 @@ def _directory(directory: Any) -> Iterator[CheckMessage]:
     path = os.path.realpath(directory)
     for name in ("STATIC_ROOT", "MEDIA_ROOT"):
         served = getattr(settings, name, None)
-        if served and os.path.commonpath([path, os.path.realpath(served)]) == os.path.realpath(served):
+        if directory and served and os.path.commonpath([path, os.path.realpath(served)]) == os.path.realpath(served):
             yield Error(
                 f"GERAFT: DIRECTORY lies in {name}, which your web server shows to everybody",
                 hint="It holds all sessions. Choose another directory.",
@@ -128,11 +121,12 @@ def _directory(directory: Any) -> Iterator[CheckMessage]:
             )
 
 
-def _this_machine(site: Site) -> Iterator[CheckMessage]:
+def _this_machine(given: SiteSettings, site: Site) -> Iterator[CheckMessage]:
     """Report the settings that the node would refuse at its start. A machine that can't run a node, such as a build
     server, gets only a warning.
     """
     try:
+        check_directory(given, conf.code_directories())
         id = site.node_id()
         if (tls := site.credentials(id)) is not None:
             tls.check_member(id)
@@ -267,20 +261,6 @@ def _backup(given: SiteSettings) -> Iterator[CheckMessage]:
             ContinuousBackup(given.backup_url, given.backup_key_file).check()
     except GeraftError as error:
         yield Warning(f"GERAFT: with BACKUP_URL, no node can start on this machine: {error}", id="geraft.W011")
-
-
-def _dbbackup() -> Iterator[CheckMessage]:
-    """Warn that django-dbbackup restores an unknown ENGINE with `loaddata`. Its commands run the checks first."""
-    if not apps.is_installed("dbbackup"):
-        return
-    for alias in database_entries():
-        yield Warning(
-            f"`dbrestore` of django-dbbackup does not restore the whole database {alias!r}: it reports success, and"
-            " keeps the rows that were added after the backup",
-            hint="Back up with `manage.py geraft db export FILE`, and restore with `manage.py geraft db import FILE"
-            " --replace`.",
-            id="geraft.W013",
-        )
 
 
 def _backends() -> list[str]:

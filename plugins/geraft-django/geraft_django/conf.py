@@ -17,7 +17,6 @@ from geraft.errors import ConfigError
 from geraft.settings.reader import read_site_settings, site_variables
 from geraft.sites import SETTING_NAMES, HiddenText, Site, SiteSettings
 
-EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
 SETTING_FORMAT = 'GERAFT["{}"]'
 KEYS = (*SETTING_NAMES, "APP", "REAL_CLUSTER_IN_TESTS")
 """The keys of the dict GERAFT. Besides the site settings, it has these two, which have no environment variables:
@@ -38,8 +37,8 @@ def read_settings() -> SiteSettings:
     Raises ImproperlyConfigured, whose message says what to do.
     """
     given = _with_hidden_secret(getattr(settings, "GERAFT", None))
-    if not given and "DIRECTORY" not in variables():
-        raise ImproperlyConfigured(f"GERAFT must be a dict in your settings, as {EXAMPLE}")
+    if not isinstance(getattr(settings, "GERAFT", {}), Mapping):
+        raise ImproperlyConfigured('GERAFT must be a dict in your settings, as in GERAFT = {"ROLE": "spawn"}')
     for key in given:
         if key not in KEYS:
             near = get_close_matches(str(key).upper(), KEYS, 1)
@@ -47,15 +46,9 @@ def read_settings() -> SiteSettings:
             raise ImproperlyConfigured(f"GERAFT has no key {key!r}{hint}")
     has_real_cluster_in_tests()
     try:
-        found = read_site_settings(_values_in_code(given), SETTING_FORMAT)
+        return read_site_settings(_values_in_code(given), SETTING_FORMAT)
     except ConfigError as error:
         raise ImproperlyConfigured(str(error)) from None
-    if not os.path.isabs(found.directory):
-        raise ImproperlyConfigured(
-            f'GERAFT["DIRECTORY"] must be an absolute path, as in {EXAMPLE}, and not {found.directory or None!r}: a'
-            " script that is started elsewhere would open another directory"
-        )
-    return found
 
 
 def has_real_cluster_in_tests() -> bool:
@@ -67,8 +60,9 @@ def has_real_cluster_in_tests() -> bool:
 
 
 def code_directories() -> list[str | os.PathLike[str]]:
-    """Return BASE_DIR and the directory of the settings module, as far as the site has them."""
-    file = getattr(sys.modules.get(settings.SETTINGS_MODULE), "__file__", None)
+    """Return BASE_DIR and the directory of the settings module, or of the URLs of a site in one file."""
+    module = settings.SETTINGS_MODULE or getattr(settings, "ROOT_URLCONF", "")
+    file = getattr(sys.modules.get(module), "__file__", None)
     found = getattr(settings, "BASE_DIR", None), file and os.path.dirname(file)
     return [one for one in found if isinstance(one, str | os.PathLike)]
 

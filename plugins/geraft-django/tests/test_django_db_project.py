@@ -13,6 +13,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 pytest.importorskip("apsw", reason="make .venv/dev installs it")

@@ -65,20 +65,23 @@ def test_lines_of_the_guide_keep_the_other_settings() -> None:
 
 
 @pytest.mark.slow
-def test_login_survives_the_move_and_ends_with_its_row(tmp_path: Path) -> None:
+def test_login_survives_the_move_and_ends_with_its_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GERAFT_DIRECTORY", str(tmp_path / "n1"))
+    (project := tmp_path / "code").mkdir()
+
     def run(*arguments: str, **variables: str) -> str:
         command = [sys.executable, *arguments]
-        output = subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables, text=True, timeout=300)
+        output = subprocess.check_output(command, cwd=project, env=os.environ | variables, text=True, timeout=300)
         return output.strip().rpartition("\n")[2]
 
     run("-m", "django", "startproject", "shop", ".")
     run("manage.py", "migrate")
     session = run("manage.py", "shell", "--command", LOG_IN)
-    with (tmp_path / "shop" / "settings.py").open("a") as settings:
+    with (project / "shop" / "settings.py").open("a") as settings:
         settings.write(f"{SETTINGS}GERAFT['LISTEN'] = '{free_addresses(1)[0]}'\n")
     run("manage.py", "geraft", "db", "import", "db.sqlite3")
     assert run("manage.py", "shell", "--command", LOG_OUT_EVERYWHERE, SESSION=session) == "200 302"
-    wait_until_unused_process_ends(storage_in(tmp_path / "data" / "n1"))
+    wait_until_unused_process_ends(storage_in(tmp_path / "n1"))
 
 
 def test_guide_has_the_lines_of_the_readme() -> None:

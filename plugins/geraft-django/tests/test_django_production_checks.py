@@ -14,48 +14,17 @@ from django.core.checks import run_checks
 from django.test import override_settings
 from django.urls import include, path, re_path
 from django.views import static
-from geraft_django import store
 from geraft_django.storage import serve
 
-from geraft.testing.cluster import free_addresses
 
-
-def reported(*, deploy: bool = False, **settings: Any) -> list[str]:
+def reported(**settings: Any) -> list[str]:
     with override_settings(**settings):
-        return [one.id for one in run_checks(tags=["geraft"], include_deployment_checks=deploy)]
+        return [one.id for one in run_checks(tags=["geraft"])]
 
 
-@pytest.mark.parametrize(
-    ("base", "directory", "expected"),
-    [
-        ("release", "release/data/n1", ["geraft.W009"]),
-        ("release/package", "release/data/n1", ["geraft.W009"]),
-        ("release", "current/data/n1", ["geraft.W009"]),
-        ("release", "release/shared/n1", []),
-        ("release", "release-data/n1", []),
-        ("/", "n1", []),
-    ],
-)
-def test_deploy_check_finds_a_directory_in_the_project(
-    tmp_path: Path, base: str, directory: str, expected: list[str]
-) -> None:
-    (tmp_path / "release/package").mkdir(parents=True)
-    for name in "package/__init__.py", "__init__.py", "manage.py":
-        (tmp_path / "release" / name).touch()
-    (tmp_path / "release/shared").symlink_to(tmp_path)
-    (tmp_path / "current").symlink_to("release")
-    settings = {"BASE_DIR": tmp_path / base, "GERAFT": {"DIRECTORY": tmp_path / directory}}
-    assert (reported(**settings), reported(deploy=True, **settings)) == ([], expected)
-
-
-@pytest.mark.parametrize("count", [1, 3])
-def test_start_in_the_project_warns_with_several_members(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, count: int
-) -> None:
-    members = {f"n{number}": address for number, address in enumerate(free_addresses(count), 1)}
-    with override_settings(BASE_DIR=tmp_path, GERAFT={"DIRECTORY": tmp_path / "n1", "MEMBERS": members}):
-        store()
-    assert ("within the project" in caplog.text) == (count > 1)
+def test_check_reports_a_directory_in_the_project(tmp_path: Path) -> None:
+    assert reported(BASE_DIR=tmp_path, GERAFT={"DIRECTORY": tmp_path / "n1"}) == ["geraft.W003"]
+    assert reported(BASE_DIR=tmp_path / "code", GERAFT={"DIRECTORY": tmp_path / "n1"}) == []
 
 
 SERVED = path("media/<path:name>", serve)
@@ -150,15 +119,3 @@ def test_check_finds_sessions_in_files_on_one_machine(engine: str, database: str
     ):
         found = [(one.id, one.hint) for one in run_checks(tags=["geraft"])]
     assert found == [("geraft.W007", f'Set SESSION_ENGINE = "{one}".') for one in advised]
-
-
-@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
-@pytest.mark.parametrize("engine", ["geraft_django.db", "django.db.backends.sqlite3"])
-def test_check_warns_that_dbrestore_keeps_newer_rows(engine: str) -> None:
-    pytest.importorskip("dbbackup", reason="django-dbbackup is optional")
-    found = reported(
-        GERAFT={"DIRECTORY": "/srv/n1"},
-        DATABASES={"default": {"ENGINE": engine}},
-        INSTALLED_APPS=["geraft_django", "dbbackup"],
-    )
-    assert ("geraft.W013" in found) == (engine == "geraft_django.db")

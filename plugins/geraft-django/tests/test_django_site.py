@@ -126,7 +126,8 @@ import importlib, os, pkgutil
 os.environ.pop("DJANGO_SETTINGS_MODULE", None)
 import django, geraft_django
 for module in pkgutil.walk_packages(geraft_django.__path__, "geraft_django."):
-    if module.name != "geraft_django.tasks" or django.VERSION >= (6, 0):
+    is_loaded_by_the_app = module.name == "geraft_django.db.dbbackup"  # django-dbbackup itself needs the settings
+    if not is_loaded_by_the_app and (module.name != "geraft_django.tasks" or django.VERSION >= (6, 0)):
         importlib.import_module(module.name)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
@@ -201,9 +202,9 @@ def cache_with(**options: Any) -> dict[str, Any]:
         ({}, None),
         ({"GERAFT": None}, "GERAFT must be a dict"),
         ({"GERAFT": {**GOOD, "Directroy": "x"}}, "did you mean DIRECTORY?"),
-        ({"GERAFT": {"ID": "n1"}}, "must be an absolute path"),
+        ({"GERAFT": {}}, None),
         ({"GERAFT": {"DIRECTORY": Path("/srv/site/n1")}}, None),
-        ({"GERAFT": {**GOOD, "DIRECTORY": "n1"}}, "must be an absolute path"),
+        ({"GERAFT": {**GOOD, "DIRECTORY": "n1"}}, "is the relative path n1"),
         ({"GERAFT": {**GOOD, "DIRECTORY": '"/srv/site/n1"\r'}}, None),
         ({"GERAFT": {**GOOD, "DIRECTORY": "$HOME/n1"}}, """["DIRECTORY"]: '$HOME/n1' has an unexpanded"""),
         ({"GERAFT": {**GOOD, "ID": "n2"}}, 'is not in GERAFT["MEMBERS"]'),

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
@@ -31,7 +32,7 @@ BASE_DIR = Path(__file__).parent
 SECRET_KEY = "for this test"
 """
 PATIENT = """
-GERAFT |= {"TIMEOUT_SECONDS": 60}
+GERAFT |= {"DIRECTORY": BASE_DIR / os.environ["NODE"], "TIMEOUT_SECONDS": 60}
 """
 MACHINE = """
 import sys
@@ -107,8 +108,6 @@ def site(tmp_path: Path) -> Iterator[Path]:
     """Directory of a site with the settings in the guide; only the addresses differ."""
     blocks = [code for code in GUIDE.read_text().split("```") if code.startswith("python\n# settings.py")]
     settings = "".join(block.removeprefix("python\n") for block in blocks).replace("..., ", "")
-    assert '"/var/lib/shop/n1"' in settings
-    settings = settings.replace('"/var/lib/shop/n1"', 'BASE_DIR / os.environ["NODE"]')
     for number, address in enumerate(free_addresses(3), 1):
         assert f"10.0.0.{number}:7001" in settings
         settings = settings.replace(f"10.0.0.{number}:7001", address)

@@ -4,7 +4,7 @@
     from geraft_flask import Geraft, current_geraft
 
     app = Flask(__name__)
-    app.config["GERAFT_DIRECTORY"] = "n1"
+    app.config["GERAFT_ROLE"] = "spawn"  # the variable GERAFT_DIRECTORY names the data directory
     geraft = Geraft(app)
 
     @app.post("/visits")

@@ -82,12 +82,7 @@ class FlaskNode:
 
     def _open(self) -> tuple[Site, Any]:
         settings = self.settings()
-        if not settings.directory:
-            raise ConfigError(
-                f"{self.prefix}_DIRECTORY must name the directory of this node: set it in app.config or in the"
-                " environment"
-            )
-        if not self.is_set_up:
+        if settings.directory and not self.is_set_up:
             check_default_class(settings.directory)
         self._check_features(self._make)
         site_keys = mark_site_keys(settings.site or self._app.name, secret_keys_of(self._app))

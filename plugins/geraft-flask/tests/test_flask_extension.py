@@ -245,7 +245,7 @@ def test_site_can_have_an_object_beside_the_structures(tmp_path: Path) -> None:
         assert bank.object.deposit(5) == 5
     finally:
         bank.stop()
-    with app.app_context(), pytest.raises(ConfigError, match="GERAFT_DIRECTORY must name"):
+    with app.app_context(), pytest.raises(ConfigError, match="set the environment variable GERAFT_DIRECTORY"):
         data.object.names()
 
 
@@ -313,10 +313,9 @@ def test_the_examples_of_the_guide_work(tmp_path: Path, monkeypatch: pytest.Monk
             self.balances[account] = self.balances.get(account, 0) + cents
             return self.balances[account]
 
-    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("geraft.opening.by_name", {})  # a node process can't import the local types of other tests
-    monkeypatch.setenv("BANK_DIRECTORY", "bank")
     for prefix in ("GERAFT", "BANK"):
+        monkeypatch.setenv(f"{prefix}_DIRECTORY", str(tmp_path / prefix.lower()))
         monkeypatch.setenv(f"{prefix}_LISTEN", free_addresses(1)[0])
         monkeypatch.setenv(f"{prefix}_TIMEOUT_SECONDS", "60")
     names: dict[str, Any] = {"__name__": "wall", "Bank": Bank}
@@ -336,7 +335,7 @@ def test_the_examples_of_the_guide_work(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_the_example_of_the_readme_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GERAFT_DIRECTORY", str(tmp_path / "n1"))
     monkeypatch.setattr("geraft.opening.by_name", {})  # a node process can't import the local types of other tests
     monkeypatch.setenv("GERAFT_LISTEN", free_addresses(1)[0])
     monkeypatch.setenv("GERAFT_TIMEOUT_SECONDS", "60")

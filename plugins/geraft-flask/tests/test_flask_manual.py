@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 
 from geraft.node.spawning import wait_until_unused_process_ends
 from geraft.opening import storage_in

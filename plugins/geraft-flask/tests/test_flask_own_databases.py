@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 pytest.importorskip("sqlalchemy", reason="the plugin does not require it")

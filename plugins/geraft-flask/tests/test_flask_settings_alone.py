@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 pytest.importorskip("flask_caching", reason="the plugin does not require it")
@@ -95,7 +96,7 @@ def test_factory_needs_no_import_and_no_context_but_a_site(tmp_path: Path) -> No
 
         def create_app(directory):
             app = flask.Flask("shop")
-            app.config["GERAFT_DIRECTORY"] = directory
+            app.config["GERAFT_DIRECTORY"] = f"~/{directory}"
             with sqlalchemy.create_engine("sqlite+geraft://").begin() as connection:
                 connection.exec_driver_sql("CREATE TABLE note (text)")
             return app
@@ -108,7 +109,7 @@ def test_factory_needs_no_import_and_no_context_but_a_site(tmp_path: Path) -> No
         with pytest.raises(ConfigError, match="several sites"):
             create_app("of-a-test")
     """
-    variables = {**os.environ, "GERAFT_DIRECTORY": "of-the-variable", "GERAFT_LISTEN": free_addresses(1)[0]}
+    variables = {**os.environ, "GERAFT_DIRECTORY": "~/of-the-variable", "GERAFT_LISTEN": free_addresses(1)[0]}
     assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=variables, text=True) == "1\n"
     assert os.listdir(tmp_path) == ["of-the-settings"]
 
@@ -118,7 +119,7 @@ def test_url_finds_the_site_while_an_upgrade_has_removed_the_entry_points(tmp_pa
         import importlib.metadata, flask, sqlalchemy
 
         app = flask.Flask("shop")
-        app.config.update(GERAFT_DIRECTORY="n1", GERAFT_LISTEN="{free_addresses(1)[0]}")
+        app.config.update(GERAFT_DIRECTORY="~/n1", GERAFT_LISTEN="{free_addresses(1)[0]}")
         engine = sqlalchemy.create_engine("geraft://")
         importlib.metadata.entry_points = lambda **selection: []
         with app.app_context(), engine.connect() as connection:

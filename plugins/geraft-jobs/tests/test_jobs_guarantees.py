@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from home_project import project_is_home  # noqa: F401
 
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("celery")

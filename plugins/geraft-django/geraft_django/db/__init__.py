@@ -27,4 +27,5 @@ compiler      marks the queries with select_for_update()
 migrating     the lock around manage.py migrate
 creation      test databases, which are local files
 client        manage.py dbshell
+dbbackup      the connector for django-dbbackup
 """
