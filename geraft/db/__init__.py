@@ -30,6 +30,7 @@ decimals    finds and rewrites the decimals of an imported file that an older SQ
 uploads     files in a database of their own, for the Django and Flask plugins
 upload_names   the length of their names, and substitutes for longer ones
 upload_listing the entries of one of their directories
+upload_drafts  the local content of one that is open for writing
 upload_copies  read-only local copies of those files, for code that needs a path
 upload_ledger  the total size of the copies, and their order for eviction
 upload_export  writes those files into a directory

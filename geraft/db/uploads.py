@@ -122,7 +122,31 @@ class Uploads:
         Raises CommandTooLarge if the file exceeds bytes_max. Raises TransactionAborted if the upload has paused for so
         long that geraft has removed the unfinished file.
         """
-        name, file_id, size = clean_name(name, is_file=True), os.urandom(16).hex(), 0
+        name = clean_name(name, is_file=True)
+        with self._loose_file(name, parts) as (file_id, size):
+            while not self._publish(file_id, name, size, mtime or time.time(), overwrite):
+                if rename is None or overwrite:
+                    raise name_taken(name)
+                name = clean_name(rename(name))
+        return name
+
+    def _replace(self, name: str, parts: abc.Iterable[bytes], old_id: str | None) -> str:
+        """Store a file like `save` with overwrite, and return its id.
+
+        old_id: the id that the present file must have; "" if there must be no file; None to replace any file.
+
+        Raises FileExistsError if there must be no file, and TransactionAborted if the file has another id.
+        """
+        name = clean_name(name, is_file=True)
+        with self._loose_file(name, parts) as (file_id, size):
+            if not self._publish(file_id, name, size, time.time(), old_id != "", old_id):
+                raise name_taken(name)
+        return file_id
+
+    @contextmanager
+    def _loose_file(self, name: str, parts: abc.Iterable[bytes]) -> abc.Iterator[tuple[str, int]]:
+        """Store the chunks of a file, and yield its id and size. Remove the file unless the block publishes it."""
+        file_id, size = os.urandom(16).hex(), 0
         if not fits(name) and not self.exists(name):  # Spare the cluster the chunks.
             raise _too_long(name)
         try:
@@ -132,13 +156,9 @@ class Uploads:
                 # can therefore still be answered with a 503 and be repeated.
                 run_uncounted(self._add_chunk, file_id, size, chunk)
                 size += len(chunk)
-            while not self._publish(file_id, name, size, mtime or time.time(), overwrite):
-                if rename is None or overwrite:
-                    raise FileExistsError(f"there is already an uploaded file {name!r}, or a directory of this name")
-                name = clean_name(rename(name))
+            yield file_id, size
         finally:
             run_uncounted(self._remove_loose_rows, file_id)
-        return name
 
     def delete(self, name: str) -> None:
         """Delete the file if it exists. Later files reuse its space in the database."""
@@ -152,11 +172,17 @@ class Uploads:
             connection.execute("REPLACE INTO files (id, time) VALUES (?, ?)", (file_id, time.time()))
             connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", (file_id, start, chunk))
 
-    def _publish(self, file_id: str, name: str, size: int, modified: float, overwrite: bool) -> bool:
+    def _publish(
+        self, file_id: str, name: str, size: int, modified: float, overwrite: bool, old_id: str | None = None
+    ) -> bool:
         """Give the loose row its name, if all of its chunks exist. Return False if the name is taken."""
         with self._transaction() as connection:
             if list(connection.execute("SELECT total(length(data)) FROM chunks WHERE id = ?", (file_id,))) != [(size,)]:
                 raise db.TransactionAborted(f"the upload of {name!r} paused for too long, and was removed: repeat it")
+            if old_id and list(connection.execute("SELECT id FROM files WHERE name = ?", (name,))) != [(old_id,)]:
+                raise db.TransactionAborted(
+                    f"{name!r} was not stored, because another writer has changed or deleted it: open it again"
+                )
             # Any file may be replaced, also one that a release up to 0.5.0 stored under an invalid name.
             replaces = overwrite and connection.execute(_UNLINK, (name,)).rowcount
             if not replaces and not _is_free(connection, name):
@@ -214,6 +240,10 @@ def _is_free(connection: Any, name: str) -> bool:
         if connection.execute("SELECT 1 FROM files WHERE name = ?", (directory,)).fetchall():
             raise FileExistsError(f"{name!r} can't be stored, because {directory!r} is a file and not a directory")
     return True
+
+
+def name_taken(name: str) -> FileExistsError:
+    return FileExistsError(f"there is already an uploaded file {name!r}, or a directory of this name")
 
 
 def _too_long(name: str) -> ValueError:

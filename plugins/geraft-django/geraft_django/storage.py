@@ -9,12 +9,10 @@ import logging
 import os
 import re
 import sys
-import warnings
 import weakref
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from tempfile import NamedTemporaryFile
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -27,6 +25,7 @@ from django.utils import cache, deconstruct
 from django.views.decorators.http import require_safe
 
 from geraft.db.upload_copies import COPIES_BYTES_MAX, UploadCopies
+from geraft.db.upload_drafts import UploadDraft
 from geraft.db.upload_names import fits, shortened
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, uploads_of_site
 from geraft_django import late, opened
@@ -166,39 +165,49 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 
 
 class StoredFile(files.File):  # type: ignore[misc]
-    """A file of a GeraftStorage. In a mode that writes, it works on a temporary copy, which `close` stores.
+    """A file of a GeraftStorage. In a mode that writes, it works on a temporary copy, which is stored as a whole.
 
-    The copy is discarded if an exception ends the `with` block, and with a RuntimeWarning if the file is never closed.
-    In the mode "x", `close` raises the FileExistsError.
+    In a `with` block, the end of the block stores the copy, and an exception discards it. Outside a `with` block,
+    `flush` and `close` store it. Content that is neither flushed nor closed is discarded with a RuntimeWarning.
 
-    Outside a `with` block, `close` always stores the file, and raises if it is too large or has an invalid name. So a
-    wrapper such as io.TextIOWrapper can store a half-written file after an exception. zipfile does not close a file
-    that you pass to it.
+    Only the mode "w" replaces the changes of another writer. In the other modes, storing raises
+    geraft.db.TransactionAborted if the file has changed since it was opened, and FileExistsError if another writer has
+    created it.
+
+    Storing also raises if the file is too large or has an invalid name. A wrapper such as io.TextIOWrapper closes the
+    file also after an exception, so outside the file's own `with` block it can store a half-written file.
     """
 
     def __init__(self, storage: GeraftStorage, name: str, mode: str) -> None:
         self._storage, self.name, self.mode = storage, name, mode
         self.file: Any = None
+        self._draft: UploadDraft | None = None
         self._is_in_block = False
 
     def open(self, mode: str | None = None, **options: Any) -> files.File:
         """Open the file again if it is closed, and otherwise go to its start. Raises FileNotFoundError."""
         if not self.closed:
             return super().open()
-        if "_copy" in self.__dict__:  # close() has left it to the end of the block
+        if self._draft is not None:  # close() has left it to the end of the block
             self._close(discard=False)
         self.mode = mode = mode or self.mode
         if set(mode) <= set("rbt"):
             reader = io.BufferedReader(Upload(self._storage.uploads, self.name), CHUNK_BYTES)
             self.file = reader if "b" in mode else io.TextIOWrapper(reader, **options)
             return self
-        is_kept = "r" in mode or ("a" in mode and self._storage.exists(self.name))
-        parts, copy = self._storage.open(self.name).chunks() if is_kept else [], NamedTemporaryFile()  # noqa: SIM115
-        copy.writelines(parts)
-        copy.flush()
-        self.file, self._copy = open(copy.name, mode.replace("x", "w"), **options), copy  # noqa: SIM115
-        self._report_unclosed = weakref.finalize(self, _warn_of_unclosed_file, self.name)
+        self._draft = draft = UploadDraft(self._storage.uploads, self.name, mode, **options)
+        self.file, self._on_drop = draft.file, weakref.finalize(self, draft.drop)
         return self
+
+    # Python may drop this object between the lookup of a method and its call. The draft then refuses the write.
+    write = property(lambda self: (self._draft or self.file).write)
+    writelines = property(lambda self: (self._draft or self.file).writelines)
+
+    def flush(self) -> None:
+        """Store the content so far, except within the file's `with` block."""
+        self.file.flush()
+        if self._draft is not None and not self._is_in_block:
+            self._draft.store()
 
     def close(self, *, discard: bool = False) -> None:
         """Store a written file, or raise. With `discard`, drop the written content instead.
@@ -212,14 +221,12 @@ class StoredFile(files.File):  # type: ignore[misc]
             self._close(discard=discard)
 
     def _close(self, *, discard: bool) -> None:
-        if (copy := self.__dict__.pop("_copy", None)) is None:  # the file was only read, or is closed already
+        draft, self._draft = self._draft, None
+        if draft is None:  # the file was only read, or is closed already
             self.file.close()
-            return
-        self._report_unclosed.detach()
-        with copy:
-            self.file.close()
-            if not discard:
-                self._storage.write(self.name, files.File(copy), overwrite="x" not in self.mode)
+        else:
+            self._on_drop.detach()
+            draft.close(discard=discard)
 
     def __enter__(self) -> files.File:
         self._is_in_block = True
@@ -231,7 +238,7 @@ class StoredFile(files.File):  # type: ignore[misc]
 
     def _keep_old_content(self, error: BaseException) -> None:
         """Discard the written content if it would replace a file."""
-        if "_copy" in self.__dict__ and "x" not in self.mode and self._storage.exists(self.name):
+        if self._draft is not None and "x" not in self.mode and self._storage.exists(self.name):
             self.close(discard=True)
             logger.warning("the file %r keeps its old content: %s ended its block", self.name, type(error).__name__)
 
@@ -261,16 +268,6 @@ def _is_normal_end(error: BaseException) -> bool:
     if isinstance(error, SystemExit):
         return not error.code
     return isinstance(error, StopIteration | StopAsyncIteration | GeneratorExit)
-
-
-def _warn_of_unclosed_file(name: str) -> None:
-    """Report a lost file from its finalizer.
-
-    A finalizer may interrupt code that holds any lock, so it calls neither the cluster nor the site's log handlers. It
-    also can't know whether the content is complete. Python would hide a ResourceWarning by default.
-    """
-    message = f"the file {name!r} was not stored, because it was never closed: use `with storage.open(...) as file`"
-    warnings.warn(message, RuntimeWarning, stacklevel=3)  # the code that has dropped the file
 
 
 @require_safe  # type: ignore[untyped-decorator]

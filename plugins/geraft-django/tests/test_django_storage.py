@@ -170,6 +170,7 @@ def test_written_file_is_discarded_after_an_exception(storage: Any) -> None:
     storage.save("a", ContentFile("old"))
     with pytest.raises(KeyError), storage.open("a", "w") as file:
         file.write("half")
+        file.flush()
         raise KeyError
     assert content_of(storage, "a") == b"old"
 
@@ -246,13 +247,81 @@ def test_file_of_a_model_is_stored_at_a_normal_end(storage: Any, end: BaseExcept
     assert content_of(storage, "a") == content
 
 
-def test_only_a_written_file_that_is_never_closed_is_reported(storage: Any) -> None:
+def test_only_content_that_is_neither_flushed_nor_closed_is_reported(storage: Any) -> None:
     with pytest.warns(Warning) as caught:
         storage.open("closed", "w").close()
         storage.open("closed").read()
+        storage.open("closed", "r+")
         zipfile.ZipFile(storage.open("a.zip", "wb"), "w").close()
+        file = storage.open("closed", "a")
+        file.write("lost")
+        del file
     reports = [str(one.message).partition(",")[0] for one in caught if one.category is RuntimeWarning]
-    assert (reports, storage.listdir("")) == (["the file 'a.zip' was not stored"], ([], ["closed"]))
+    assert (reports, storage.listdir("")) == (["the file 'closed' was not stored"], ([], ["a.zip", "closed"]))
+
+
+@pytest.mark.filterwarnings("ignore:.*never closed")
+@pytest.mark.parametrize("mode", ["w", "a", "r+"])
+def test_write_to_a_file_that_nothing_can_close_is_refused(storage: Any, mode: str) -> None:
+    storage.save("a", ContentFile("old"))
+    with pytest.raises(ValueError, match="with storage"):
+        storage.open("a", mode).write("new")
+    with pytest.raises(ValueError, match="with storage"):
+        storage.open("a", mode).writelines(["new"])
+    with pytest.raises(ValueError, match="closed file"):
+        storage.open("a", mode).file.write("new")
+    assert content_of(storage, "a") == b"old"
+
+
+@pytest.mark.parametrize("is_of_model", [False, True])
+@pytest.mark.parametrize("mode", ["w", "w+", "a", "r+", "x"])
+def test_each_flush_stores_the_file(storage: Any, mode: str, is_of_model: bool) -> None:
+    if mode == "r+":
+        storage.save("a", ContentFile(""))
+    file = file_of_a_model(storage).open(mode) if is_of_model else storage.open("a", mode)
+    for text, stored in ("1", b"1"), ("2", b"12"):
+        file.write(text)
+        file.flush()
+        assert content_of(storage, "a") == stored
+    storage.write("a", ContentFile("later"), overwrite=True)
+    file.close()
+    assert content_of(storage, "a") == b"later"
+
+
+@pytest.mark.parametrize(
+    ("mode", "exists", "error"),
+    [
+        ("a", True, geraft.db.TransactionAborted),
+        ("r+", True, geraft.db.TransactionAborted),
+        ("a", False, FileExistsError),
+        ("x", False, FileExistsError),
+    ],
+)
+def test_later_of_two_writers_is_refused(storage: Any, mode: str, exists: bool, error: type[Exception]) -> None:
+    if exists:
+        storage.save("a", ContentFile(""))
+    with pytest.raises(error), storage.open("a", mode) as slow:
+        with storage.open("a", mode) as quick:
+            quick.write("ann")
+        slow.write("bob")
+    assert content_of(storage, "a") == b"ann"
+
+
+def test_append_does_not_bring_a_deleted_file_back(storage: Any) -> None:
+    storage.save("a", ContentFile("old"))
+    with pytest.raises(geraft.db.TransactionAborted), storage.open("a", "a") as file:
+        storage.delete("a")
+        file.write("new")
+    assert not storage.exists("a")
+
+
+def test_writer_that_keeps_no_content_replaces_any_file(storage: Any) -> None:
+    with storage.open("a", "w") as file:
+        storage.save("a", ContentFile("other"))
+        with pytest.raises(FileExistsError):
+            storage.open("a", "x")
+        file.write("new")
+    assert content_of(storage, "a") == b"new"
 
 
 def test_download_is_resumed_behind_the_gzip_middleware(storage: Any) -> None:

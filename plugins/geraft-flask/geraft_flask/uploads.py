@@ -28,7 +28,8 @@ def save(name: str, source: IO[bytes], *, overwrite: bool = False, bytes_max: in
     overwrite: whether to replace a file of the same name. Otherwise such a file causes FileExistsError.
     bytes_max: the size limit of the file. A larger file causes CommandTooLarge.
     """
-    return files(bytes_max).save(name, iter(lambda: source.read(CHUNK_BYTES), b""), overwrite=overwrite)
+    parts = iter(lambda: b"" + source.read(CHUNK_BYTES), b"")  # a source of text raises TypeError
+    return files(bytes_max).save(name, parts, overwrite=overwrite)
 
 
 def open(name: str) -> io.BufferedReader:

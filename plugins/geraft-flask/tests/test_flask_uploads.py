@@ -57,6 +57,14 @@ def test_view_of_the_manual_serves_only_the_public_folder(app: Flask) -> None:
         assert app.test_client().get(f"/media/{name}").status_code == 404, name
 
 
+def test_source_of_text_is_refused(app: Flask) -> None:
+    source: Any = io.StringIO("text")
+    with app.app_context():
+        with pytest.raises(TypeError):
+            uploads.save("text", source)
+        assert not uploads.files().exists("text")
+
+
 def test_dot_is_refused_in_a_url_but_not_in_a_name_of_the_site(app: Flask) -> None:
     with app.test_request_context("/own"):
         uploads.save("public/dotted", io.BytesIO(b"text"))
