@@ -10,6 +10,7 @@ registry    register_type: dataclasses and enums that may be arguments, results 
 Loaded with the first object that is opened:
 
 values          serialisation of Python values as MessagePack
+plain_values    conversion of enums, lazy text and other subclasses to built-in types, for names and tasks
 bounded         deserialisation of untrusted values, with bounded cost
 probing         detection of keys that are chosen to make Python's dicts and sets slow
 calls           encoding of method calls and their results

@@ -8,6 +8,7 @@ from typing import Generic, ParamSpec, TypeVar
 
 from geraft.errors import ArgumentRefused, Refused
 from geraft.objects.link import is_node
+from geraft.objects.plain_values import plain_scalar
 from geraft.objects.replicated import ReplicatedObject
 from geraft.structures.base.state import SECONDS_MAX, StructureState, describe_argument
 from geraft.structures.base.wrong_kind import decode_wrong_kind
@@ -28,7 +29,7 @@ class StructureHandle(Generic[Store]):
     kind = "structure"
 
     def __init__(self, store: Store, name: str) -> None:
-        if type(name) is not str or not name:
+        if type(name := plain_scalar(name)) is not str or not name:
             raise ArgumentRefused(f"the name of a {self.kind} must be text, not {describe_argument(name)}")
         self.store = store
         self.name = name

@@ -8,6 +8,7 @@ from typing import Any
 
 from geraft.errors import Conflict, Refused
 from geraft.objects.methods import command
+from geraft.objects.plain_values import plain_scalar
 from geraft.objects.values import Unserializable, pack, unpack
 from geraft.structures.base.handle import call_store, checked_key, checked_ttl
 from geraft.structures.base.state import check_name, check_seconds
@@ -62,11 +63,12 @@ class Transaction:
 
     def dict(self, name: str) -> TransactionDict:
         """Return the dict of this name. It supports access by key, but neither iteration nor len()."""
+        name = plain_scalar(name)
         return self._dicts.setdefault(name, TransactionDict(self._store, name))
 
     def put(self, queue: str, value: Any, *, priority: float = 0, delay_seconds: float = 0) -> None:
         """Add a message to the queue of this name when the transaction commits, in the same log entry."""
-        self._puts.append((queue, [value], priority, delay_seconds))
+        self._puts.append((plain_scalar(queue), [value], priority, delay_seconds))
 
     def parts(self) -> tuple[list[DictGuard], list[DictChange], list[Put]]:
         """Return what a commit sends to the cluster: the values that were read, the changes of dicts, and the messages

@@ -15,6 +15,7 @@ from django.utils.module_loading import import_string
 
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
+from geraft.objects.plain_values import plain_scalar
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.sites import read_setting
 from geraft_django import late
@@ -108,6 +109,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         self._timeout_seconds = options.get("TIMEOUT_SECONDS")
         self._consistency = options.get("CONSISTENCY")
         self._location = location
+        if params.get("KEY_FUNCTION"):  # it may return a SafeString or an enum as it is
+            key_function = self.key_func
+            self.key_func: Callable[..., Any] = lambda *parts: plain_scalar(key_function(*parts))
         self._batches_fills = bool(options.get("BATCH_FILLS"))
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key: Callable[[str], str] | None = import_string(reverse) if isinstance(reverse, str) else reverse

@@ -29,6 +29,7 @@ from django.utils.module_loading import import_string
 
 from geraft.common.logs import Logger
 from geraft.errors import NothingHappened, OutcomeUnknown, Rejected
+from geraft.objects.plain_values import plain_scalar, plain_value
 from geraft.structures import Cache, Message, Queue, Structures, Worker
 from geraft.structures.queueing.queues import describe_error
 from geraft.structures.queueing.settling import through_outage
@@ -121,7 +122,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return the present state of a task. Raises TaskResultDoesNotExist if the id is unknown or has expired."""
-        held = self._results.get(result_id)
+        held = self._results.get(result_id := plain_scalar(result_id))
         if held is None:
             raise TaskResultDoesNotExist(result_id)
         return self._result_of(result_id, held)
@@ -267,7 +268,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         return self._store.queue(self._name_of_queue(name), attempts_max=self._attempts_max + SPARE_ATTEMPTS)
 
     def _name_of_queue(self, name: str) -> str:
-        return own_name(f"django tasks {self.alias} {name}", lasting=True)
+        return own_name(f"django tasks {self.alias} {plain_scalar(name)}", lasting=True)
 
     def _keep_outcome(self, found: TaskResult, **fields: Any) -> bool:
         """Store the final result, and return whether it was stored. A failure is not stored if another attempt has
@@ -294,7 +295,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
             "queue": self._name_of_queue(task.queue_name),
             **fields,
         }
-        self._results.set(found.id, held, ttl_seconds=self._result_seconds if found.is_finished else None)
+        self._results.set(found.id, plain_value(held), ttl_seconds=self._result_seconds if found.is_finished else None)
 
 
 PLAIN = ("enqueued_at", "started_at", "finished_at", "last_attempted_at", "args", "kwargs", "worker_ids")

@@ -19,6 +19,7 @@ from django.core.cache import CacheKeyWarning, cache, caches
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from django.utils.crypto import salted_hmac
+from django.utils.safestring import mark_safe
 from geraft_django.cache import GeraftCache
 from geraft_django.opened import own_name
 from geraft_django.sessions import SessionCache
@@ -304,3 +305,10 @@ def test_names_of_tasks_outlast_a_new_key_of_the_same_site_only(cluster: Any) ->
         assert own_name("tasks", lasting=True) == name
     with override_settings(SECRET_KEY="of the staging site", ALLOWED_HOSTS=["staging.example.org"]):
         assert own_name("tasks", lasting=True) != name
+
+
+@pytest.mark.parametrize("params", [{}, {"KEY_FUNCTION": lambda key, prefix, version: key}])
+def test_safe_text_is_the_same_key_as_plain_text(cluster: Any, params: dict[str, Any]) -> None:
+    pages = GeraftCache("pages", params)
+    pages.set(mark_safe("page"), "text")
+    assert pages.get("page") == pages.get(mark_safe("page")) == "text"

@@ -15,10 +15,12 @@ pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 pytest.importorskip("django.tasks", reason="Django has tasks from version 6 on")
 
 from django.core.management import call_command
+from django.db.models import IntegerChoices, TextChoices
 from django.tasks import TaskResultStatus, task
 from django.tasks.signals import task_finished
 from django.test import override_settings
 from django.utils import timezone
+from django.utils.safestring import mark_safe
 
 from geraft.errors import NoLeader
 from geraft.structures import Cache, Queue
@@ -27,6 +29,14 @@ from geraft.testing.cluster import wait_until
 TASKS = {"default": {"BACKEND": "geraft_django.tasks.GeraftTasks"}}
 ran: list[str] = []
 clusters: list[Any] = []
+
+
+class Lane(TextChoices):
+    DEFAULT = "default"
+
+
+class Urgency(IntegerChoices):
+    HIGH = 5
 
 
 class Unshowable(Exception):
@@ -76,6 +86,10 @@ with override_settings(TASKS=TASKS):
         ran.append("cut off")
         clusters[-1].unreachable = NoLeader("the majority is away")
         return "sent"
+
+    @task
+    def render(*parts: Any) -> Any:
+        return {Lane.DEFAULT: mark_safe(repr(parts))}
 
     @task(takes_context=True)
     async def attempt(context: Any) -> int:
@@ -338,3 +352,11 @@ def test_message_that_is_no_task_becomes_a_dead_letter(cluster: Any) -> None:
         queue.put(["no id"])
         call_command("geraft_worker", "--until-empty")
         assert queue.sizes() == (0, 0, 0, 1)
+
+
+def test_choices_and_safe_text_are_stored_as_plain_values(cluster: Any) -> None:
+    with override_settings(TASKS=TASKS):
+        chosen = render.using(queue_name=Lane.DEFAULT, priority=Urgency.HIGH)
+        result = chosen.enqueue(mark_safe("<b>"), Lane.DEFAULT, Urgency.HIGH)
+        call_command("geraft_worker", "--until-empty")
+        assert render.get_result(mark_safe(result.id)).return_value == {"default": "('<b>', 'default', 5)"}

@@ -34,6 +34,7 @@ from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge, ConfigError
 from geraft.frameworks.fills import FillingCache, FillReadingCache
 from geraft.frameworks.site_cache import SiteCache, add_up, log_too_large
+from geraft.objects.plain_values import plain_scalar
 from geraft.objects.registry import by_kind
 from geraft.objects.values import Unserializable, check_new, pack
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
@@ -164,7 +165,7 @@ class GeraftCache(BaseCache):
         signed_only: bool = False,
         batch_fills: bool = False,
     ) -> None:
-        check_name_and_store(name, store)
+        check_name_and_store(name := plain_scalar(name), store)
         if type(maxsize) is not int or not 0 <= maxsize < 2**64:
             raise ConfigError(f"{self._limit_setting} must be a positive int, or 0 for no limit, not {maxsize!r}")
         if type(bytes_max) is not int or not 0 <= bytes_max < 2**63:
@@ -265,11 +266,11 @@ class GeraftCache(BaseCache):
         return None if seconds == 0 or seconds > SECONDS_MAX else float(seconds)
 
     def get(self, key: str) -> Any:
-        items = self._items()
+        items, key = self._items(), plain_scalar(key)
         return self._value_of(items, key, items.cache.get(key, _MISSING), None)
 
     def get_many(self, *keys: str) -> list[Any]:
-        items = self._items()
+        items, keys = self._items(), tuple(map(plain_scalar, keys))
         found = items.cache.get_many(keys)
         values = [self._value_of(items, key, found.get(key, _MISSING), None) for key in keys]
         if keys and type(keys[0]) is str and keys[0].endswith(VERSION_SUFFIX):
@@ -277,7 +278,7 @@ class GeraftCache(BaseCache):
         return values
 
     def has(self, key: str) -> bool:
-        items = self._items()
+        items, key = self._items(), plain_scalar(key)
         return self._value_of(items, key, items.cache.get(key, _MISSING), _MISSING) is not _MISSING
 
     def _value_of(self, items: _Items, key: str, stored: Any, default: Any) -> Any:
@@ -304,7 +305,7 @@ class GeraftCache(BaseCache):
         return default
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
-        if self._is_renewed_session(key):
+        if self._is_renewed_session(key := plain_scalar(key)):
             ttl_seconds = self._ttl_seconds(timeout)
             if ttl_seconds is not None and ttl_seconds > 0:
                 timeout = ttl_seconds + min(SPARE_FRACTION * ttl_seconds, SPARE_SECONDS_MAX)
@@ -374,6 +375,7 @@ class GeraftCache(BaseCache):
         return ttl_seconds + passed_seconds <= left_seconds <= longest_seconds + ROUNDING_SECONDS
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
+        mapping = {plain_scalar(key): value for key, value in mapping.items()}
         ttl_seconds = self._ttl_seconds(timeout)
         if ttl_seconds is not None and ttl_seconds < 0:
             self._cache.delete_many(mapping)
@@ -425,15 +427,15 @@ class GeraftCache(BaseCache):
         ttl_seconds = self._ttl_seconds(timeout)
         if ttl_seconds is not None and ttl_seconds < 0:
             return not self.has(key)
-        items = self._items()
+        items, key = self._items(), plain_scalar(key)
         forms = self._stored_forms(items, {key: value})
         return bool(forms) and items.cache.add(key, forms[key], ttl_seconds=ttl_seconds)
 
     def delete(self, key: str) -> bool:
-        return self._cache.delete(key)
+        return self._cache.delete(plain_scalar(key))
 
     def delete_many(self, *keys: str) -> list[str]:
-        self._cache.delete_many(keys)
+        self._cache.delete_many(map(plain_scalar, keys))
         return [*keys]
 
     def clear(self) -> bool:
@@ -441,7 +443,7 @@ class GeraftCache(BaseCache):
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
-        return add_up(self._cache, key, delta, self._ttl_seconds(None))
+        return add_up(self._cache, plain_scalar(key), plain_scalar(delta), self._ttl_seconds(None))
 
     def dec(self, key: str, delta: int = 1) -> int:
         return self.inc(key, -delta)
@@ -545,7 +547,7 @@ def _to_storable(value: Any, exact: bool) -> Any:
             return deque(parts, value.maxlen) if isinstance(value, deque) else plain(parts)
     if not isinstance(value, type) and callable(html := getattr(value, "__html__", None)):
         return MARKUP, str(html())
-    return _plain(value)
+    return plain_scalar(value)
 
 
 def _has_only_fields(kind: type) -> bool:
@@ -566,30 +568,6 @@ def _member(module: str, qualified_name: str, name: str) -> Enum:
     if member is None:
         raise _TypeLost(qualified_name)
     return member
-
-
-def _plain(value: Any) -> Any:
-    """Convert an instance of a subclass of str, bytes, int, float, date or datetime to that base type.
-
-    Lazy text becomes str. Any other value is returned unchanged.
-    """
-    if isinstance(value, str):
-        return str.__str__(value)  # str() of an enum would return its name
-    if isinstance(value, int):
-        return int(value)
-    if isinstance(value, float):
-        return float(value)
-    if isinstance(value, bytes):
-        return bytes(value)
-    if isinstance(value, date) and type(value) not in (date, datetime):
-        day = value.year, value.month, value.day
-        if not isinstance(value, datetime):
-            return date(*day)
-        clock = value.hour, value.minute, value.second, value.microsecond
-        return datetime(*day, *clock, value.tzinfo, fold=value.fold)
-    if not isinstance(value, type) and callable(getattr(value, "casefold", None)):
-        return str(value)  # types that behave like text, such as lazy translations
-    return value
 
 
 def _from_storable(value: Any) -> Any:

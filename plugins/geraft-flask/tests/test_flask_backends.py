@@ -644,3 +644,12 @@ def test_flask_limiter_enforces_its_limit(site: Flask) -> None:
     assert [site.test_client().get("/").status_code for _ in range(3)] == [200, 200, 429]
     shown = site.test_cli_runner().invoke(commands.cli, ["config"])
     assert shown.exit_code == 0 and "GeraftStorage" in shown.output, shown.output
+
+
+def test_enum_is_the_same_key_as_its_value(store: Structures) -> None:
+    cache = GeraftCache(Colour.RED, store, secret_key="a")
+    assert cache.set(Colour.RED, "text") and not cache.add(Colour.RED, "other") and cache.has(Colour.RED)
+    assert [cache.get("red"), cache.get(Colour.RED), *cache.get_many(Colour.RED)] == ["text"] * 3
+    assert cache.delete(Colour.RED) and cache.inc(Colour.RED, Size.LARGE) == 3
+    cache.delete_many(Colour.RED)
+    assert not cache.has("red")

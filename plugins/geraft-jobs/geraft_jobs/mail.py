@@ -20,6 +20,7 @@ from kombu.utils.json import loads
 
 from geraft.calls.request_writes import housekeeping
 from geraft.errors import GeraftError
+from geraft.objects.plain_values import plain_scalar
 from geraft.structures import Structures
 from geraft.threads.forked_greenlets import daemon_thread
 
@@ -89,6 +90,7 @@ class Mailboxes:
         by_mail: whether the queue receives its messages as broadcasts. Applies only to a queue that ends with its
         consumer.
         """
+        exchange, routing_key, pattern, queue = map(plain_scalar, (exchange, routing_key, pattern, queue))
         is_short_lived = queue in self.short_lived
         if is_short_lived and by_mail:
             self._watch()  # before the binding exists, so that no message is missed
@@ -125,6 +127,7 @@ class Mailboxes:
     def unbind(self, exchange: str, queue: str, routing_key: str | None = None) -> None:
         """Remove the queue's binding with this routing key. If routing_key is None, remove all its bindings to the
         exchange."""
+        exchange = plain_scalar(exchange)
         for bound in [one for one in list(self._bound) if (one[0], one[2]) == (exchange, queue)]:
             if routing_key in (None, bound[1]):
                 self._bound.pop(bound, None)
@@ -160,7 +163,7 @@ class Mailboxes:
 
     def table(self, exchange: str) -> list[tuple[str, str, str]]:
         """Return routing key, pattern and queue of each binding."""
-        found = [one for one in (self._bindings.get(exchange) or {}).values() if is_valid(one)]
+        found = [one for one in (self._bindings.get(plain_scalar(exchange)) or {}).values() if is_valid(one)]
         self.known.update(one[2] for one in found if one[4])
         return [(routing_key, pattern, queue) for routing_key, pattern, queue, *_ in found]
 
@@ -171,7 +174,7 @@ class Mailboxes:
 
     def send(self, queues: list[str], payload: str) -> None:
         """Broadcast the message to these queues. Queues without a living consumer miss it."""
-        self._mail.set(uuid4().bytes, [queues, payload], ttl_seconds=MAIL_SECONDS)
+        self._mail.set(uuid4().bytes, [list(map(plain_scalar, queues)), payload], ttl_seconds=MAIL_SECONDS)
 
     def send_many(self, broadcasts: list[tuple[list[str], str]]) -> None:
         """Broadcast each message to its queues, with one write."""

@@ -27,6 +27,7 @@ from kombu.utils.functional import LRUCache
 from geraft.calls.timeouts import name_limit
 from geraft.common.urls import without_secrets
 from geraft.errors import CommandTooLarge, ConfigError, NothingHappened, OutcomeUnknown
+from geraft.objects.plain_values import plain_scalar
 from geraft.structures import Dict, Structures
 from geraft.structures.base.handle import checked_ttl
 from geraft.structures.base.state import SECONDS_MAX
@@ -402,7 +403,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _chord(self, group: str) -> ChordRecords:
         header = self._results, self.get_key_for_group(group), self.expires or None
-        return ChordRecords(self.store, self._name, group, self._chord_seconds, header)
+        return ChordRecords(self.store, self._name, plain_scalar(group), self._chord_seconds, header)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         began_at = self._chord_starts.pop(group_id, time())

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown, Rejected
 from geraft.names import printable
+from geraft.objects.plain_values import plain_value
 from geraft.objects.values import pack, unpack
 from geraft.structures import Message, Once, Transaction, Worker
 from geraft.structures.queueing.queues import describe_error
@@ -70,7 +71,7 @@ def attempt(
         with context():
             copy = unpack(pack(call))  # the task may change its arguments, which a retry needs as they were
             function = partial(task.function, *copy["args"], **copy["kwargs"])
-            value = call_with_limit(function, task.time_limit_seconds or time_limit_seconds)
+            value = plain_value(call_with_limit(function, task.time_limit_seconds or time_limit_seconds))
     except BaseException as error:  # sys.exit() ends the task, not the worker
         if not isinstance(error, TimeLimitExceeded) and Worker.is_ended_by(error):
             raise

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overlo
 
 from geraft.common.signatures import signature_of
 from geraft.errors import ConfigError
+from geraft.objects.plain_values import plain_scalar, plain_value
 from geraft.structures import Once, Queue, Structures, Worker
 from geraft.structures.base.state import SECONDS_MAX, check_seconds
 from geraft.structures.coordination.schedules import parse_schedule
@@ -85,16 +86,17 @@ class Task(Generic[P, R]):
         delay_seconds: the minimum delay before the task starts, as a number or a timedelta. A negative timedelta means
         no delay.
         priority: tasks with a lower number run first.
-        args, kwargs: the arguments of the function. They must have types that replicated objects support.
+        args, kwargs: the arguments of the function. They must have types that replicated objects support. An instance
+        of a subclass of str, int, float, dict or list arrives as that base type, unless its type is registered.
 
         Raises TypeError if the arguments do not match the function's signature.
         """
         signature_of(self.function).bind(*args, **kwargs)
         if isinstance(delay_seconds, timedelta):
             delay_seconds = max(delay_seconds.total_seconds(), 0)
-        check_seconds(delay_seconds)
-        check_priority(priority)
-        call = new_call(self.name, args, kwargs, priority)
+        check_seconds(delay_seconds := plain_scalar(delay_seconds))
+        check_priority(priority := plain_scalar(priority))
+        call = new_call(self.name, plain_value(args), plain_value(kwargs), priority)
         if self._tasks.immediate is not None:
             self._tasks.immediate.run(self, call)
         else:
@@ -103,7 +105,7 @@ class Task(Generic[P, R]):
 
     def run(self, id: str) -> Run[R]:
         """Return the run with this id, which `later` may have created in any process."""
-        return Run(self._tasks.immediate or self._tasks, id)
+        return Run(self._tasks.immediate or self._tasks, plain_scalar(id))
 
     def once(self) -> Once | None:
         """Return the Once structure that assigns each scheduled time of the task to one worker; None if the task has
@@ -220,7 +222,7 @@ class Tasks:
 
         def make(function: Callable[..., Any]) -> Task[..., Any]:
             signature = signature_of(function)
-            own_name = name or f"{function.__module__}.{function.__qualname__}"
+            own_name = plain_scalar(name) or f"{function.__module__}.{function.__qualname__}"
             taken = [one for one in signature.parameters if one in OPTIONS]
             if taken:
                 raise ConfigError(f"{own_name}: `later` reserves the name {taken[0]}, so rename the parameter")
@@ -289,7 +291,7 @@ class Tasks:
             self.immediate = before
 
     def _checked_queue(self, queue: str | int) -> str:
-        if not isinstance(queue, str | int):
+        if not isinstance(queue := plain_scalar(queue), str | int):
             raise ConfigError(f"the name of a queue must be text, not {queue!r}")
         if f" {queue}" == RESULTS_SUFFIX and self._keeps_results:
             raise ConfigError(f"the name {queue!r} is reserved for the results: rename the queue")

@@ -42,6 +42,7 @@ from kombu.utils.json import dumps, loads
 
 from geraft import errors
 from geraft.errors import CommandTooLarge, ConfigError, NothingHappened, OutcomeUnknown
+from geraft.objects.plain_values import plain_scalar
 from geraft.structures import Message, Queue, QueueGroup, Structures
 from geraft.structures.base.handle import checked_seconds
 from geraft.structures.queueing.queues import describe_error
@@ -498,7 +499,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     # Queues
 
     def queue_name(self, name: str) -> str:
-        return f"{self.name} queue {name}"
+        return f"{self.name} queue {plain_scalar(name)}"
 
     def queue(self, name: str, store: Structures) -> Queue[str]:
         return store.queue(self.queue_name(name), lease_seconds=self._lease_seconds, attempts_max=self._attempts_max)

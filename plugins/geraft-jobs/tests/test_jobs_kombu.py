@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -610,3 +611,31 @@ def test_expiring_queue_of_a_fanout_exchange_keeps_no_messages_after_its_consume
     producer = connect()
     Producer(producer).publish("late", exchange=exchange, routing_key="key")
     assert producer.default_channel.queue("reader").sizes().ready == int(is_kept)
+
+
+Lane = Enum("Lane", {"MAILS": "mails", "CELERY": "celery", "TASK": "a task", "GROUP": "a group"}, type=str)
+"""Unlike with a StrEnum, str() of a member is not its value."""
+
+
+@pytest.mark.parametrize("kind", ["direct", "topic", "fanout"])
+@pytest.mark.parametrize("auto_delete", [False, True])
+@pytest.mark.parametrize(("of_consumer", "of_producer"), [(Lane.MAILS, "mails"), (Lane.MAILS, Lane.MAILS)])
+def test_enums_name_queues_and_exchanges_by_their_values(
+    connect: Callable[..., Connection], kind: str, auto_delete: bool, of_consumer: Any, of_producer: Any
+) -> None:
+    queue, connection = Queue(of_consumer, Exchange(of_consumer, kind), of_consumer, auto_delete=auto_delete), connect()
+    messages: list[Any] = []
+    with Consumer(connection, [queue], on_message=messages.append, no_ack=True):
+        producer = Producer(connect(), Exchange(of_producer, kind))
+        producer.publish(1, routing_key=of_producer, headers={Lane.MAILS: Lane.MAILS})
+        connection.drain_events(timeout=30)
+    assert [(one.payload, one.headers) for one in messages] == [(1, {"mails": "mails"})]
+    queue(connection).delete()
+
+
+def test_celery_takes_enums_as_arguments_queues_and_ids(app: Celery) -> None:
+    add, total = app.tasks["add"], app.tasks["total"]
+    assert add.apply_async((Lane.MAILS, "!"), queue=Lane.CELERY, task_id=Lane.TASK).get(timeout=30) == "mails!"
+    assert app.AsyncResult("a task").result == "mails!"
+    header = group([add.s(1, 1), add.s(2, 2)], task_id=Lane.GROUP)
+    assert chord(header)(total.s()).get(timeout=30) == 6

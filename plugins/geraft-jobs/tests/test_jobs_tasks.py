@@ -12,9 +12,11 @@ import subprocess
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta, tzinfo
+from enum import Enum, IntEnum
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -611,3 +613,18 @@ def test_the_command_names_what_is_wrong(tmp_path: Path) -> None:
 def test_wrong_option_fails_when_the_tasks_are_created(option: str, value: Any) -> None:
     with pytest.raises(ConfigError, match=option):
         Tasks(**{option: value})
+
+
+Lane = Enum("Lane", {"MAILS": "mails"}, type=str)
+"""Unlike with a StrEnum, str() of a member is not its value."""
+Urgency = IntEnum("Urgency", {"HIGH": 1})
+
+
+def test_subclasses_of_built_in_types_arrive_as_these_types(tasks: Tasks) -> None:
+    @tasks.task(queue=Lane.MAILS, name=Lane.MAILS)
+    def show(*args: Any, **kwargs: Any) -> Any:
+        return defaultdict(list, {Lane.MAILS: [repr((args, kwargs)), Urgency.HIGH]})
+
+    run = show.later(Lane.MAILS, to={Lane.MAILS: Urgency.HIGH}, priority=Urgency.HIGH)
+    tasks.worker(["mails"]).run(until_empty=True)
+    assert repr(run.get(0)) == repr({"mails": ["(('mails',), {'to': {'mails': 1}})", 1]})
