@@ -242,3 +242,106 @@ def test_runs_of_one_time_are_distinguished_from_the_next_run() -> None:
             run, before = job.trigger.get_next_fire_time(run, run + timedelta(seconds=1)), run
             assert run.timestamp() - before.timestamp() >= apart
     assert apart_seconds(scheduler.add_job(note, "cron", hour=3).trigger) == 0
+
+
+def add_hourly(scheduler: Any, function: Any = note, **options: Any) -> Any:
+    return scheduler.add_job(
+        function, "interval", hours=1, id="prices", misfire_grace_time=60, replace_existing=True, **options
+    )
+
+
+def start_and_run_once(schedulers: list[Any]) -> None:
+    """Let each scheduler add an hourly job that is due at once. Return when all have dealt with that run."""
+    for one in schedulers:
+        add_hourly(one, next_run_time=datetime.now(UTC))
+    start(schedulers)
+    wait_until_idle(schedulers)
+    assert len(ran) == 1
+
+
+def wait_until_idle(schedulers: list[Any]) -> None:
+    def is_idle(one: Any) -> bool:
+        is_due = one.get_job("prices").next_run_time < datetime.now(UTC) + timedelta(minutes=1)
+        return not is_due and not one._executors["default"]._instances.get("prices")
+
+    wait_until("the due runs have ended", lambda: all(map(is_idle, schedulers)))
+
+
+def in_a_moment() -> datetime:
+    return datetime.now(UTC) + timedelta(seconds=0.2)
+
+
+REQUESTS = {
+    "now": lambda one: one.get_job("prices").modify(next_run_time=datetime.now(UTC)),
+    "naive and soon": lambda one: one.modify_job(
+        "prices", next_run_time=in_a_moment().astimezone().replace(tzinfo=None)
+    ),
+    "while paused": lambda one: one.pause_job("prices").modify(next_run_time=datetime.now(UTC)),
+    "added again": lambda one: add_hourly(one, next_run_time=datetime.now(UTC)),
+}
+
+
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_each_requested_run_takes_place_and_displaces_no_regular_run(
+    cluster: MemoryCluster[Structures], schedulers: list[Any], kind: str
+) -> None:
+    start_and_run_once(schedulers)
+    regular = cluster.object().once("apscheduler prices").slots()
+    for count in (2, 3):
+        REQUESTS[kind](schedulers[1])
+        wait_until_idle(schedulers)
+        assert len(ran) == count
+    assert cluster.object().once("apscheduler prices").slots() == regular
+
+
+def test_same_request_in_all_processes_is_one_run(schedulers: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "REQUESTS_APART_SECONDS", 600.0)
+    start_and_run_once(schedulers)
+    for one in schedulers:
+        REQUESTS["now"](one)
+    wait_until_idle(schedulers)
+    assert len(ran) == 2
+
+
+def test_first_run_of_a_new_trigger_takes_place_once(schedulers: list[Any]) -> None:
+    start_and_run_once(schedulers)
+    for one in schedulers:
+        one.pause()
+    moment = in_a_moment()
+    for one in schedulers:
+        job = one.reschedule_job("prices", trigger="interval", weeks=1, start_date=moment)
+    is_on_time = job.next_run_time == moment  # else the machine was too slow to reschedule all before that moment
+    for one in schedulers:
+        one.resume()
+    wait_until_idle(schedulers)
+    assert len(ran) == 2 or (not is_on_time and len(ran) == 1)
+
+
+@pytest.mark.parametrize("jitter", [None, 60])
+def test_resumed_job_continues_with_regular_runs(schedulers: list[Any], jitter: int | None) -> None:
+    scheduler = schedulers[0]
+    scheduler.start(paused=True)
+    job = add_hourly(scheduler, jitter=jitter).pause().resume()
+    spacing = scheduler._executors["default"]._spacing(job, scheduler.get_job("prices").next_run_time)
+    assert (spacing.is_requested, spacing.apart_seconds) == (False, apart_seconds(job.trigger))
+
+
+def test_request_beyond_max_instances_is_reported_as_missed(schedulers: list[Any]) -> None:
+    ends, missed = threading.Event(), list[Any]()
+
+    def work() -> None:
+        note()
+        ends.wait(60)
+
+    add_hourly(schedulers[0], work, next_run_time=datetime.now(UTC))
+    job = add_hourly(schedulers[1], work)
+    for one in schedulers[:2]:
+        one.add_listener(missed.append, EVENT_JOB_MISSED)
+        one.start()
+    try:
+        wait_until("the regular run has begun", lambda: ran)
+        job.modify(next_run_time=datetime.now(UTC))
+        wait_until("the request is reported", lambda: missed)
+    finally:
+        ends.set()
+    assert len(ran) == 1
