@@ -61,6 +61,9 @@ Each function in this list opens the node of a site. Its argument is the real pa
 for the current site. The function returns None if no site of its framework uses that data directory.
 """
 
+NAME_FINDERS: list[Callable[[str], Any]] = []
+"""Like NODE_FINDERS, but the functions return the site's SiteNames, by which its tasks get their name."""
+
 STORES_OF_TESTS: list[Callable[[], Any]] = []
 """Functions that framework plugins register, so that the tasks of a site's tests never reach a real cluster.
 
@@ -337,11 +340,11 @@ class SiteSettings(NamedTuple):
     site: str = ""
     """A name that identifies the site in the cluster. By default, its SECRET_KEY identifies it.
 
-    Sites that share a cluster each store their caches and sessions under their own identity. `SITE` replaces that
-    identity with a name that you choose. If you add `SITE` to an existing site, use the site's earlier identity as the
+    Each site stores its caches, sessions and tasks under its own identity. Every site but the first one of a cluster
+    needs this name as its identity. If you add `SITE` to an existing site, use the site's earlier identity as the
     value (docs/operations/deploys.md). With a different value, the site loses access to its caches, its sessions and
-    its queued Django tasks. For this reason geraft does not remove quotes, spaces or a carriage return around the
-    value, but logs a warning about them.
+    its queued tasks. For this reason geraft does not remove quotes, spaces or a carriage return around the value, but
+    logs a warning about them.
     """
     setting_format: str = "GERAFT_{}"
     backup_url: str = ""

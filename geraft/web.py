@@ -12,20 +12,25 @@ from __future__ import annotations
 import hmac
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import shlex
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict
+from functools import cache
 from html import escape
 from http import HTTPStatus
+from itertools import count
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from geraft.calls.request_writes import housekeeping
 from geraft.calls.web_requests import may_have_committed
 from geraft.common.logs import Logger
+from geraft.common.no_ops import do_nothing, return_false
 from geraft.common.time_limits import CALL_SECONDS, call_limit
 from geraft.errors import (
     CommandTooLarge,
+    ConfigError,
     FeatureLevelTooLow,
     GeraftError,
     LeaseLost,
@@ -166,7 +171,9 @@ class Node(Protocol):
 
 
 def readiness(
-    node: Node | Callable[[], Node], log: Callable[[str, object], object] = log.warning
+    node: Node | Callable[[], Node],
+    log: Callable[[str, object], object] = log.warning,
+    check_site: Callable[[], object] = do_nothing,
 ) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status (200 or 503) and the JSON body of a readiness check for a load balancer.
 
@@ -178,6 +185,7 @@ def readiness(
     node: the node, or a function that opens it. If that function raises, the node counts as not ready.
     log: a function like Logger.warning, which is called with the reason if the node is not ready. By default, the
     reason goes to the logger `geraft.web`.
+    check_site: a last check, such as SiteNames.check. If it raises an error of geraft, the process is not ready.
     """
     from geraft.doctor.page_read import shared_status, why_pages_fail
 
@@ -185,10 +193,11 @@ def readiness(
         opened = node() if callable(node) else node
         opened = opened._node if isinstance(opened, _TrackedNode) else opened
         status = shared_status(opened)
+        failure = _known_cause(status) or why_pages_fail(opened, status)
+        if not failure:
+            check_site()
     except GeraftError as error:
         failure = str(error) or repr(error)
-    else:
-        failure = _known_cause(status) or why_pages_fail(opened, status)
     if failure:
         log("the node of this site is not ready: %s", failure)
     return 503 if failure else 200, {"ready": not failure}
@@ -215,8 +224,11 @@ The keys have these forms:
 
     key FINGERPRINT, site NAME   the site with this secret key, or with this name in its settings
     name NAME                    the site that uses this structure name without a suffix
-    program FINGERPRINT          the site that runs this program; "" if several do
+    first                        the first site, so that only one of two new sites can be it
+    named FINGERPRINT            "": a site with a name has this secret key
     before IDENTITY              the earlier site whose lasting structures (such as tasks) this site has taken over
+
+Only releases up to 0.8.0 write "before", and "program FINGERPRINT", by which they have guessed the earlier site.
 """
 FINGERPRINT_DIGITS = 16
 
@@ -232,26 +244,38 @@ class SiteNames:
     suffix, which is called the site's identity. The cluster records which identity belongs to each SECRET_KEY, so a
     site keeps its identity when you rotate its key. Thread-safe.
 
-    A site that has a new SECRET_KEY and does not list its older keys counts as a new site, and a warning is logged. If
-    the cluster knows only one other site, the warning shows that site's identity. If exactly one earlier site passed
-    the same argument `program`, the new site inherits some structures of that site, such as its tasks. These are the
-    structures whose names come from `own(name, lasting=True)`.
+    Only the first site of a cluster is accepted without a name. After that, an unknown key may belong to another site
+    or to the same one, so each method raises ConfigError. Its message has the identities of the known sites.
 
     store: the cluster's Structures object.
-    secret_keys: the present key first, then the keys that it replaced. Without any key, names stay unchanged.
+    secret_keys: the present key first, then the keys that it replaced. Without any key or name, names stay unchanged.
     site: a name from the site's settings. If given, it identifies the site instead of the keys.
-    program: text that describes the site's code and data, so that the site can be recognised without its secret keys.
-    The text must be equal in all processes of the site. For Django it consists of the settings module, ROOT_URLCONF,
-    ALLOWED_HOSTS and the default database with its user.
+    has_older_data: a function that returns whether the cluster has data that an earlier release has stored for these
+    keys without recording them. If so, the unknown keys are accepted as another site.
     """
 
-    def __init__(self, store: Any, secret_keys: Sequence[str | bytes], site: str = "", program: str = "") -> None:
+    def __init__(
+        self,
+        store: Any,
+        secret_keys: Sequence[str | bytes],
+        site: str = "",
+        *,
+        has_older_data: Callable[[], bool] = return_false,
+    ) -> None:
         self.store = store
-        self._marks = [f"site {site}"] if site else [f"key {_fingerprint(key)}" for key in secret_keys]
-        self._program = f"program {_fingerprint(program)}" if program and not site else ""
-        self._identity = self._lasting_identity = ""
-        self._has_new_key = False
+        self.is_site = bool(site or secret_keys)
+        """Whether a name or a key was given."""
+        self._site = site
+        self._fingerprints = [_fingerprint(key) for key in secret_keys]
+        self._has_older_data = cache(has_older_data)
+        self._lasting_identity = self._identity = ""
         self._names: dict[str, str] = {}
+
+    def check(self) -> None:
+        """Raise ConfigError if the cluster does not accept the site's key. Until it has, this calls the cluster."""
+        if self.is_site and not self._identity:
+            with housekeeping():
+                self._identify()
 
     def own(self, name: str, *, lasting: bool = False) -> str:
         """Return the name under which this site stores the structure `name`.
@@ -259,78 +283,90 @@ class SiteNames:
         The first time that you pass a name, this method sends a few requests to the cluster and waits for them. If a
         request fails, the method raises its error.
 
-        lasting: whether the structure holds data that must survive a change of the secret key. Pass the same value at
-        each use of a name.
+        lasting: whether the structure holds tasks. Releases up to 0.8.0 may have stored these under an earlier identity
+        of the site. Pass the same value at each use of a name.
         """
         found = self._names.get(name)
         if found is None:
-            with housekeeping():
-                found = self._names[name] = self._find(name, lasting) if self._marks else name
+            found = self._names[name] = self._find(name, lasting) if self.is_site else name
         return found
 
     def is_of_other_site(self, name: str) -> bool:
         """Return whether another site has got this name from `own` with lasting=True. It reads the cluster."""
-        if not self._marks:
+        if not self.is_site:
             return False
-        sites = self._identified_sites().copy()
+        self.check()
+        sites = self._latest().dict(SITES).copy()
         if owner := sites.get(f"name {name}"):
             return bool(owner != self._lasting_identity)
         owners = [identity for identity in sites.values() if identity and name.endswith(f" {identity}")]
         return bool(owners) and max(owners, key=len) != self._lasting_identity  # the name of a site may end in another
 
-    def _identified_sites(self) -> Any:
-        """Return the dict SITES, after this site has been looked up or recorded in it."""
+    def _latest(self) -> Any:
         from geraft.structures.base.handle import with_repeated_writes
 
-        sites = with_repeated_writes(self.store).with_options(consistency="linearizable").dict(SITES)
-        if not self._identity:
-            self._identify(sites)
-        return sites
+        return with_repeated_writes(self.store).with_options(consistency="linearizable")
 
     def _find(self, name: str, lasting: bool) -> str:
-        sites = self._identified_sites()
+        self.check()
+        sites = self._latest().dict(SITES)
         identity, plain = self._lasting_identity if lasting else self._identity, f"name {name}"
-        owner = sites.get(plain) or sites.setdefault(plain, identity)
-        if self._has_new_key and (owner != self._identity or self._lasting_identity != self._identity):
-            self._has_new_key = False
-            self._warn_of_new_key(sites)
+        with housekeeping():
+            owner = sites.get(plain) or sites.setdefault(plain, identity)
         return name if owner == identity else f"{name} {identity}"
 
-    def _identify(self, sites: Any) -> None:
-        present = self._marks[0]
-        known = [sites.get(mark) for mark in self._marks]
-        # The oldest known key decides, as the site may have used the present key before it listed the older ones.
-        identity: str = next(filter(None, reversed(known)), present.partition(" ")[2])
-        is_new = not any(known)
-        lasting = sites.get(f"before {identity}", identity)
-        if self._program:
-            earlier = sites.get(self._program)
-            earlier = sites.setdefault(self._program, lasting) if earlier is None else earlier
-            if earlier and earlier != lasting:
-                if is_new:  # recorded before the key, so that other processes never find the key without it
-                    lasting = sites.setdefault(f"before {identity}", earlier)
-                else:
-                    sites[self._program] = ""
-        if known[0] != identity:
-            sites[present] = identity
-        self._has_new_key = is_new and present.startswith("key ")
-        self._lasting_identity, self._identity = lasting, identity
+    def _identify(self) -> None:
+        store = self._latest()
+        records = store.dict(SITES).copy()
+        identity, is_admitted = self._record(changed := dict(records), records), False
+        if not identity:
+            # A site with a name also stores data with its key, and one of its processes may lack the name.
+            is_named = any(f"named {fingerprint}" in records for fingerprint in self._fingerprints)
+            if is_named or not (is_admitted := self._has_older_data()):
+                raise _unknown_key(records)
+        if is_admitted or changed != records:
+            identity = store.transact(lambda change: self._record(change.dict(SITES), records, is_admitted=is_admitted))
+        if identity:
+            self._lasting_identity, self._identity = records.get(f"before {identity}", identity), identity
+        else:  # another site has become the first one since the records were read
+            self._identify()
 
-    def _warn_of_new_key(self, sites: Any) -> None:
-        is_continued = self._lasting_identity != self._identity
-        others = [self._lasting_identity] if is_continued else sorted(set(sites.values()) - {self._identity, ""})
-        if len(others) == 1:
-            advice = f"set its SITE (GERAFT_SITE in Flask) to {others[0]!r}"
-        else:  # the identity of another site would give this one that site's data
-            advice = f"set its SITE (GERAFT_SITE in Flask) to its earlier identity, one of {others[:10]}"
-        log.warning(
-            "the SECRET_KEY of this site is new to the cluster, so the site shares no %s with processes that have"
-            " another key. If the key is drawn at each start, set a fixed one. If this is a known site with a new key,"
-            " list the old key in SECRET_KEY_FALLBACKS, or %s. If it is another site, %s",
-            "caches, sessions and rate limits" if is_continued else "caches, sessions, rate limits and tasks",
-            advice,
-            "set that to a name of its own, as both share their tasks until then" if is_continued else "ignore this",
-        )
+    def _record(self, sites: MutableMapping[str, str], earlier: Mapping[str, str], *, is_admitted: bool = False) -> str:
+        """Add the missing records of this site, and return its identity. Return "" if its keys are not accepted.
+
+        earlier: all records at an earlier time. A transaction can read only single keys.
+        """
+        marks = [f"site {self._site}"] if self._site else [f"key {one}" for one in self._fingerprints]
+        # The oldest known key decides, as the site may have used the present key before it listed the older ones.
+        identity = next(filter(None, map(sites.get, reversed(marks))), "")
+        if not identity:
+            if (earlier or "first" in sites) and not (self._site or is_admitted):
+                return ""
+            identity = self._site or self._fingerprints[0]
+            if not earlier:
+                sites.setdefault("first", identity)
+        sites[marks[0]] = identity
+        for mark in marks[1:]:  # processes that have only an older key may still start
+            sites.setdefault(mark, identity)
+        if self._site:
+            sites.update({f"named {fingerprint}": "" for fingerprint in self._fingerprints})
+        return identity
+
+
+def _unknown_key(records: Mapping[str, str]) -> ConfigError:
+    """Return the error for a key that the cluster does not accept. Nothing in it is derived from that key."""
+    known = [identity for mark, identity in records.items() if mark.startswith(("key ", "site "))]
+    # Identities that share their tasks are one site, whose latest identity has its other data.
+    latest = {records.get(f"before {identity}", identity): identity for identity in known}
+    earlier = " or ".join(f"GERAFT_SITE={shlex.quote(identity)}" for identity in list(latest.values())[:10])
+    order = " The oldest site is first, and a wrong choice opens another site's data." if len(latest) > 1 else ""
+    new = next(name for number in count(2) if (name := f"site-{number}") not in known)
+    return ConfigError(  # no punctuation touches a value, as it would be pasted too
+        "the cluster has the data of a site with another SECRET_KEY. If that is this site, list the old key in"
+        f" SECRET_KEY_FALLBACKS, or set {earlier} in the environment of all its processes.{order} If this is a new"
+        f" site, set a new name such as GERAFT_SITE={new} instead. The key must not be drawn at each start. See"
+        " docs/operations/deploys.md"
+    )
 
 
 def _fingerprint(secret_key: str | bytes) -> str:

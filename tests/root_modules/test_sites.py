@@ -22,9 +22,7 @@ from geraft.security.secret import new_secret
 from geraft.sites import Site, SiteSettings, members_in
 from geraft.sql import Database
 from geraft.structures import Structures
-from geraft.testing.memory import MemoryCluster
 from geraft.testing.ports import free_addresses
-from geraft.web import SiteNames
 
 ELSEWHERE = {"n2": "198.51.100.2:7001", "n3": "198.51.100.3:7001"}
 """Members on other machines. No test connects to them."""
@@ -204,40 +202,6 @@ def test_kv_command_is_refused_before_it_reaches_the_log_of_another_app(tmp_path
             main(["kv", "put", "color", "green", "--seeds", node.address], standalone_mode=False)
         page = node.ask_feed(FeedRequest(after=index))
         assert list(page.items) == []
-
-
-def test_new_key_continues_the_lasting_structures_of_the_same_program(caplog: pytest.LogCaptureFixture) -> None:
-    store = MemoryCluster(Structures).object()
-
-    def names(*keys: str, program: str = "shop") -> tuple[str, str]:
-        found = SiteNames(store, keys, program=program)
-        return found.own("cache"), found.own("tasks", lasting=True)
-
-    names("of the blog", program="blog")
-    cache, tasks = names("first")
-    caplog.clear()
-    later = [names("second"), names("second"), names("third", "second", program="new shop"), names("fourth")]
-    assert [each[1] for each in later] == [tasks] * 4 and tasks != "tasks"
-    assert cache not in [each[0] for each in later]
-    assert caplog.text.count(f"to {tasks.split()[1]!r}") == 2
-
-
-def test_new_key_continues_nothing_if_two_sites_have_its_program(caplog: pytest.LogCaptureFixture) -> None:
-    store = MemoryCluster(Structures).object()
-    released = [SiteNames(store, [key]).own("tasks") for key in "ab"]  # as 0.2.0, which records no program
-    caplog.clear()
-    found = [SiteNames(store, [key], program="shop").own("tasks", lasting=True) for key in "abc"]
-    assert found[:2] == released and len(set(found)) == 3
-    assert caplog.text.count("rate limits and tasks") == 1
-
-
-def test_warning_of_a_new_key_advises_no_single_identity_among_several(caplog: pytest.LogCaptureFixture) -> None:
-    store = MemoryCluster(Structures).object()
-    SiteNames(store, ["of the first site"]).own("cache")
-    earlier = SiteNames(store, ["of the second site"]).own("cache").split()[1]
-    caplog.clear()
-    SiteNames(store, ["new key of the second site"]).own("cache")
-    assert "to its earlier identity, one of" in caplog.text and earlier in caplog.text
 
 
 def test_settings_as_text_equal_those_as_values() -> None:

@@ -19,6 +19,7 @@ fills          the settings that decide which fills of caches wait in their requ
 locks          the locks of the cache, and LockError
 patterns       the glob patterns of cache.keys and cache.delete_pattern
 sessions       SessionStore, the session engine
+older_sessions recognises a site by the sessions that earlier releases have stored
 storage        GeraftStorage for uploaded files, and the view that serves them
 middleware     responses for errors
 signals        signals of geraft as Django signals

@@ -17,7 +17,7 @@ from geraft.frameworks.preloading import preload
 from geraft.node.web_servers import open_with_web_server
 from geraft.settings.misspelt import warn_of_misspelt_variables
 from geraft.settings.url_sites import LOADED_SITES
-from geraft.sites import NODE_FINDERS, STORES_OF_TESTS
+from geraft.sites import NAME_FINDERS, NODE_FINDERS, STORES_OF_TESTS
 from geraft_django import conf, during_tests, late
 
 log = Logger(__name__)
@@ -38,6 +38,7 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
         if conf.loaded_sites not in LOADED_SITES:
             LOADED_SITES.append(conf.loaded_sites)
             STORES_OF_TESTS.append(_store_of_tests)
+            NAME_FINDERS.append(_names_of_directory)
             NODE_FINDERS.append(during_tests.refuse_site_directory)
         # Django creates all configurations before it imports models or calls any ready().
         run_before_first_query(arguments)
@@ -75,6 +76,12 @@ def _open_node() -> None:
     from geraft_django.opened import any_store
 
     any_store()
+
+
+def _names_of_directory(directory: str) -> Any:
+    from geraft_django.opened import names_of_directory
+
+    return names_of_directory(directory)
 
 
 def _store_of_tests() -> Any:

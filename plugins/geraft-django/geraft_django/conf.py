@@ -89,6 +89,12 @@ def loaded_sites() -> list[SiteSettings]:
         return []
 
 
+def is_site_directory(directory: str) -> bool:
+    """Return whether the path leads to the site's data directory."""
+    own = [os.path.realpath(site.directory) for site in loaded_sites() if site.directory]
+    return bool(directory) and os.path.realpath(directory) in own
+
+
 def _with_hidden_secret(given: Any) -> dict[str, Any]:
     """Return a copy of the setting GERAFT with its secret hidden; {} if the setting is not a dict.
 

@@ -69,8 +69,7 @@ def open_in_memory(visits: Visits) -> Any:
 
 def refuse_site_directory(directory: str) -> None:
     """Raise ConfigError if a test is about to reach the site's real node by its directory."""
-    directories = (os.path.realpath(site.directory) for site in conf.loaded_sites() if site.directory)
-    if is_cluster_in_memory() and directory and os.path.realpath(directory) in directories:
+    if is_cluster_in_memory() and conf.is_site_directory(directory):
         raise ConfigError(
             f"tests must not use the site's real node in {directory}: if they need a node, set"
             ' GERAFT["REAL_CLUSTER_IN_TESTS"] = True, with a DIRECTORY for tests'

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from typing import Any, overload
 
 import django
@@ -10,11 +11,11 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import ImproperlyConfigured
 
 import geraft
+from geraft.common.no_ops import return_true
 from geraft.node.opener import mark_site_keys
 from geraft.threads.late_imports import late_import
 from geraft.web import SiteNames, Visits
 from geraft_django import conf, during_tests, late
-from geraft_django.db import options
 from geraft_django.options import check_structures_for
 from geraft_django.serving import has_served
 
@@ -143,7 +144,8 @@ _site: OpenedSite | None = None
 
 def names_in(held: late.Structures) -> SiteNames:
     """Return the names of this site's structures in the cluster of `held`."""
-    return SiteNames(held, _secret_keys(), conf.read_settings().site, _program())
+    has_older_data = return_true if held is store_of_tests() else partial(_has_sessions, held)  # tests may change keys
+    return SiteNames(held, _secret_keys(), conf.read_settings().site, has_older_data=has_older_data)
 
 
 def own_name(name: str, *, lasting: bool = False) -> str:
@@ -151,27 +153,34 @@ def own_name(name: str, *, lasting: bool = False) -> str:
     other sites.
 
     name: the short name within the site.
-    lasting: whether the structure holds data that must survive a change of SECRET_KEY. Pass the same value at each use
-    of a name.
+    lasting: as for SiteNames.own.
 
     Opens the store at the first use.
     """
     return opened_site().names.own(name, lasting=lasting)
 
 
-def _program() -> str:
-    """Return a text that identifies the site even after its SECRET_KEY has changed. It names the site's modules,
-    hosts and database.
+def names_of_directory(directory: str) -> SiteNames | None:
+    """Return the names of this site's structures if this is the real path of its data directory; see NAME_FINDERS."""
+    if not conf.is_site_directory(directory):
+        return None
+    return opened_site().names if _secret_keys() else names_in(store())
 
-    Passwords are left out, because after a leak they are changed together with the key.
-    """
-    database = settings.DATABASES.get("default", {})
-    database = {**database, "NAME": options.given_name(database)}
-    place = [str(database.get(key) or "") for key in ("ENGINE", "NAME", "HOST", "PORT", "USER")]
-    place += [str((database.get("OPTIONS") or {}).get(key) or "") for key in ("options", "service")]  # select a schema
-    return repr(
-        (settings.SETTINGS_MODULE, getattr(settings, "ROOT_URLCONF", ""), sorted(settings.ALLOWED_HOSTS), place)
-    )
+
+def check_site_key() -> None:
+    """Raise ConfigError if the cluster does not accept the site's key. Models and uploads do not depend on that key."""
+    entries = [*settings.CACHES.values(), *getattr(settings, "TASKS", {}).values()]
+    backends = [settings.SESSION_ENGINE, *(entry.get("BACKEND", "") for entry in entries)]
+    has_names = _site is not None or any(backend.startswith("geraft_django.") for backend in backends)
+    if has_names and isinstance(any_store(), late.Structures):
+        opened_site().names.check()
+
+
+def _has_sessions(held: late.Structures) -> bool:
+    with late_import():
+        from geraft_django.older_sessions import has_signed_session
+
+    return has_signed_session(held, _secret_keys())
 
 
 def forget_store() -> None:

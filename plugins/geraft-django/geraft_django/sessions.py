@@ -37,6 +37,7 @@ class SessionCache(GeraftCache):
         Sharing the cache is safe: each site accepts only sessions with its own signature, and the cache is never
         cleared.
         """
+        site.names.check()
         return self._name
 
     def _too_large(self, key: str, error: CommandTooLarge) -> None:

@@ -14,7 +14,7 @@ from django.views.decorators.cache import never_cache
 
 from geraft import web
 from geraft.common.logs import Logger
-from geraft_django.opened import site_node
+from geraft_django.opened import check_site_key, site_node
 
 log = Logger(__name__)
 
@@ -23,7 +23,7 @@ log = Logger(__name__)
 def ready(request: HttpRequest) -> JsonResponse:
     """Respond with 200 if this node can serve requests, else 503. The first call blocks for a few seconds, until the
     node runs."""
-    status, why = web.readiness(site_node, log.warning)
+    status, why = web.readiness(site_node, log.warning, check_site_key)
     response = JsonResponse(why, status=status)
     if not why["ready"]:  # Django would log this ordinary answer as an error, and mail it to the ADMINS
         log_response("Not ready: %s", request.path, response=response, request=request, level="info")

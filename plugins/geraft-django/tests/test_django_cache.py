@@ -21,7 +21,6 @@ from django.test import override_settings
 from django.utils.crypto import salted_hmac
 from django.utils.safestring import mark_safe
 from geraft_django.cache import GeraftCache
-from geraft_django.opened import own_name
 from geraft_django.sessions import SessionCache
 
 from geraft.errors import NoLeader
@@ -287,24 +286,6 @@ def test_timeout_may_be_any_number(cluster: Any, timeout: Any) -> None:
 def test_timeout_that_is_not_a_number_is_refused(cluster: Any) -> None:
     with pytest.raises(ValueError, match="not nan"):
         cache.set("key", 1, math.nan)
-
-
-@pytest.mark.parametrize("change", [{"USER": "tenant"}, {"OPTIONS": {"options": "-c search_path=tenant"}}])
-def test_site_with_another_database_user_or_schema_has_its_own_tasks(
-    cluster: Any, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any]
-) -> None:
-    name = own_name("tasks", lasting=True)
-    monkeypatch.setitem(settings.DATABASES, "default", {**settings.DATABASES.get("default", {}), **change})
-    with override_settings(SECRET_KEY="of the tenant"):
-        assert own_name("tasks", lasting=True) != name
-
-
-def test_names_of_tasks_outlast_a_new_key_of_the_same_site_only(cluster: Any) -> None:
-    name = own_name("tasks", lasting=True)
-    with override_settings(SECRET_KEY="a new key"):
-        assert own_name("tasks", lasting=True) == name
-    with override_settings(SECRET_KEY="of the staging site", ALLOWED_HOSTS=["staging.example.org"]):
-        assert own_name("tasks", lasting=True) != name
 
 
 @pytest.mark.parametrize("params", [{}, {"KEY_FUNCTION": lambda key, prefix, version: key}])

@@ -171,6 +171,11 @@ def test_tests_start_no_node(python: Python, tmp_path: Path, processes: int) -> 
 
 
 @pytest.mark.slow
+def test_tests_need_no_directory(python: Python) -> None:
+    python("-m", "django", "test", "shop", GERAFT_DIRECTORY="", GERAFT_LISTEN="")
+
+
+@pytest.mark.slow
 def test_tests_of_pytest_django_start_no_node(python: Python, tmp_path: Path) -> None:
     (tmp_path / "code" / "pytest_django.py").write_text("import django; django.setup()")  # as the plugin does
     python("-m", "pytest", "-p", "pytest_django", "shop.py", PYTEST_VERSION="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")

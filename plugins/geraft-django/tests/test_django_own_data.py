@@ -190,9 +190,15 @@ def jobs(node: None, monkeypatch: pytest.MonkeyPatch) -> Any:
     return sys.modules["geraft_jobs"]
 
 
+def as_site(name: str) -> Any:
+    """Return the settings of a site that an earlier release has recorded by its key."""
+    SiteNames(store(), [f"the key of {name}"], has_older_data=lambda: True).check()
+    return override_settings(SECRET_KEY=f"the key of {name}")
+
+
 def add_failed_tasks(site: str) -> tuple[Any, Any]:
     """Store a failed task and a dead letter as GeraftTasks does, which needs Django 6. Return their structures."""
-    with override_settings(SECRET_KEY=f"the key of {site}", ALLOWED_HOSTS=[site]):
+    with as_site(site):
         results = store().cache(opened.own_name("django task results default", lasting=True))
         queue = store().queue(opened.own_name("django tasks default default", lasting=True), attempts_max=1)
     failure = {"status": "FAILED", "task": "tasks.send", "finished_at": datetime.now(UTC), "errors": [["", "wrong"]]}
@@ -205,7 +211,7 @@ def add_failed_tasks(site: str) -> tuple[Any, Any]:
 @pytest.mark.parametrize("site", ["shop", "blog"])  # only the first site has names without a suffix
 def test_all_failed_tasks_are_those_of_the_site(jobs: Any, capsys: pytest.CaptureFixture[str], site: str) -> None:
     structures = {one: add_failed_tasks(one) for one in ("shop", "blog")}
-    with override_settings(SECRET_KEY=f"the key of {site}", ALLOWED_HOSTS=[site]):
+    with as_site(site):
         call_command("geraft", "tasks", "forget", "--all")
     kept = {one: (len(results), queue.sizes().dead > 0) for one, (results, queue) in structures.items()}
     assert kept == dict.fromkeys(structures, (1, True)) | {site: (0, False)}
@@ -231,8 +237,8 @@ def test_applications_of_other_tasks_are_announced(
     fail_task: Callable[[str], None], capsys: pytest.CaptureFixture[str], options: list[str], is_announced: bool
 ) -> None:
     fail_task("mails")
-    for key in "old key", "new key":  # the cluster records one site as two, which must not stop its scripts
-        SiteNames(store(), [key]).own("sessions")
+    for name in "old name", "new name":  # the cluster records one site as two, which must not stop its scripts
+        SiteNames(store(), [], name).own("sessions")
     call_command("geraft", "tasks", "forget", "--all", *options)
     printed = capsys.readouterr()
     assert (printed.out, "in the cluster: 1 of 'mails' (task)" in printed.err) == ("forgotten: 1\n", is_announced)

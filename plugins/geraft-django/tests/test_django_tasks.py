@@ -116,14 +116,6 @@ def test_tasks_run_in_order_and_have_results(cluster: Any) -> None:
         assert note.get_result(later.id).return_value == 4
 
 
-def test_waiting_task_runs_after_a_new_secret_key(cluster: Any) -> None:
-    with override_settings(TASKS=TASKS):
-        waiting = note.enqueue("before the leak")
-        with override_settings(SECRET_KEY="a new key"):
-            call_command("geraft_worker", "--until-empty")
-            assert note.get_result(waiting.id).status == TaskResultStatus.SUCCESSFUL
-
-
 def test_terminated_worker_completes_its_task(cluster: Any) -> None:
     ran.clear()
     with override_settings(TASKS=TASKS):

@@ -43,13 +43,7 @@ def setting_with_structures(config: Mapping[str, Any], directory: str, prefix: s
     """Return the name of a setting that keeps data in the structures of this node; "" if there is none."""
     uses = {"the database of SQLAlchemy": any(databases_in(config, directory, prefix).names)}
     if prefix == "GERAFT":
-        uses |= {
-            "CACHE_TYPE": str(config.get("CACHE_TYPE")).startswith("geraft_flask.")
-            and "store" not in (config.get("CACHE_OPTIONS") or ()),
-            "SESSION_CACHELIB": getattr(config.get("SESSION_CACHELIB"), "_store", False) is None,
-            "RATELIMIT_STORAGE_URI": str(config.get("RATELIMIT_STORAGE_URI")).startswith("geraft://")
-            and "store" not in (config.get("RATELIMIT_STORAGE_OPTIONS") or ()),
-        }
+        uses |= settings_with_names(config)
     return next((name for name, is_used in uses.items() if is_used), "")
 
 
@@ -60,6 +54,17 @@ def sessions_in_limited_cache(name: str) -> ConfigError:
         f" SESSION_CACHELIB = GeraftCache({name!r}), which keeps them without a limit, and give the limited cache"
         ' another name, for Flask-Caching with CACHE_KEY_PREFIX = "pages"'
     )
+
+
+def settings_with_names(config: Mapping[str, Any]) -> dict[str, bool]:
+    """Return for each setting of another extension whether it keeps data under the site's own names."""
+    return {
+        "CACHE_TYPE": str(config.get("CACHE_TYPE")).startswith("geraft_flask.")
+        and "store" not in (config.get("CACHE_OPTIONS") or ()),
+        "SESSION_CACHELIB": getattr(config.get("SESSION_CACHELIB"), "_store", False) is None,
+        "RATELIMIT_STORAGE_URI": str(config.get("RATELIMIT_STORAGE_URI")).startswith("geraft://")
+        and "store" not in (config.get("RATELIMIT_STORAGE_OPTIONS") or ()),
+    }
 
 
 def check_flask_session(config: Mapping[str, Any]) -> None:

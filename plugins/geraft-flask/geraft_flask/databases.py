@@ -17,7 +17,8 @@ from werkzeug.wsgi import get_path_info
 from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
-from geraft.sites import NODE_FINDERS, SiteNode
+from geraft.sites import NAME_FINDERS, NODE_FINDERS, SiteNode
+from geraft.web import SiteNames
 from geraft_flask.backend_checks import checked_structures
 from geraft_flask.site_nodes import HAS_SERVED, NODES, FlaskNode, all_nodes, has_node, node_of
 
@@ -50,18 +51,31 @@ def mark_requests(app: Flask) -> None:
 
 
 def _find_node(directory: str) -> SiteNode | None:
-    """Find the node for a database URL; see NODE_FINDERS.
+    """Find the node for a database URL; see NODE_FINDERS."""
+    node = _node_named(directory)
+    return None if node is None else _open(node)
+
+
+def _find_names(directory: str) -> SiteNames | None:
+    """Find the names for the tasks of a site; see NAME_FINDERS."""
+    node = _node_named(directory)
+    return None if node is None else node.names_in(node.store())
+
+
+def _node_named(directory: str) -> FlaskNode | None:
+    """Return the node of the site that uses the directory.
 
     The current site is tried first. In a thread without a current site, the most recently initialised site that uses
     the directory is chosen. The variables GERAFT_* alone open no node, because the site's code may have more settings.
     """
     if has_app_context():
         app = cast(Any, current_app)._get_current_object()
-        for node in list(app.extensions.get(NODES, {}).values()):
+        nodes: dict[str, FlaskNode] = app.extensions.get(NODES, {})
+        for node in list(nodes.values()):
             if _is_named(node, directory):
-                return _open(node)
+                return node
         if has_node(app) and _is_named(FlaskNode(app), directory):
-            return _open(node_of(app))
+            return node_of(app)
         if not directory:
             return None
     if not directory:
@@ -69,7 +83,7 @@ def _find_node(directory: str) -> SiteNode | None:
     named = [node for node in list(all_nodes.values()) if _is_named(node, directory)]
     if len(named) > 1 and not directory:
         raise ConfigError("this process has several sites: use geraft:// within app.app_context(), or name a directory")
-    return _open(named[-1]) if named else None
+    return named[-1] if named else None
 
 
 def _add_sites_of_callers() -> None:
@@ -108,3 +122,4 @@ def _open(node: FlaskNode) -> SiteNode:
 
 
 NODE_FINDERS.append(_find_node)
+NAME_FINDERS.append(_find_names)

@@ -17,13 +17,12 @@ from geraft.frameworks.site_store import node_in
 from geraft.node.web_servers import open_with_web_server
 from geraft.sites import OWN_WRITES
 from geraft.structures import Structures
-from geraft.web import SiteNames
 from geraft_flask.answers import answer_errors
-from geraft_flask.backend_checks import check_flask_session, checked_structures
+from geraft_flask.backend_checks import check_flask_session
 from geraft_flask.commands import command_for
 from geraft_flask.databases import mark_requests
 from geraft_flask.own_writes import watch_visits
-from geraft_flask.settings import read_settings, secret_keys_of
+from geraft_flask.settings import read_settings
 from geraft_flask.site_nodes import has_node, node_of
 
 if TYPE_CHECKING:
@@ -168,15 +167,7 @@ def own_name(name: str, app: Flask | None = None) -> str:
     """
     app = app or cast(Any, current_app)._get_current_object()
     store = object_of(app)
-    names: SiteNames | None = app.extensions.get(NAMES)
-    if names is None or names.store is not store:
-        checked_structures(store, "a cache, a session or a rate limit")
-        names = app.extensions[NAMES] = SiteNames(store, secret_keys_of(app), read_settings(app.config).site)
-    return names.own(name)
-
-
-NAMES = "geraft names"
-"""Key in app.extensions for the names of the site's structures."""
+    return node_of(app).names_in(store).own(name)
 
 
 def object_of(app: Flask) -> Any:

@@ -14,6 +14,7 @@ from werkzeug.wsgi import get_path_info
 from geraft.frameworks.site_store import node_in
 from geraft.web import readiness, status_of
 from geraft_flask.extension import object_of
+from geraft_flask.site_nodes import node_of
 
 if TYPE_CHECKING:
     from _typeshed.wsgi import StartResponse, WSGIEnvironment
@@ -53,7 +54,7 @@ def ready() -> tuple[dict[str, Any], int]:
 
 
 def _readiness_of(app: Flask) -> tuple[dict[str, Any], int]:
-    status, body = readiness(partial(_node_of, app), app.logger.warning)
+    status, body = readiness(partial(_node_of, app), app.logger.warning, lambda: node_of(app).check_site_key())
     return body, status
 
 

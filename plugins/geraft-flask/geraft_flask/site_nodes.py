@@ -19,8 +19,13 @@ from geraft.node.opener import mark_site_keys
 from geraft.settings.url_sites import LOADED_SITES
 from geraft.sites import OWN_WRITES, Site, SiteSettings
 from geraft.structures import Structures
-from geraft.web import Visits
-from geraft_flask.backend_checks import needs_structures, setting_with_structures
+from geraft.web import SiteNames, Visits
+from geraft_flask.backend_checks import (
+    checked_structures,
+    needs_structures,
+    setting_with_structures,
+    settings_with_names,
+)
 from geraft_flask.settings import check_variables, read_settings, secret_keys_of
 
 NODES = "geraft nodes"
@@ -40,6 +45,7 @@ class FlaskNode:
         self.config = app.config
         self.is_set_up = False
         self._app = app
+        self._names: SiteNames | None = None
         self._make: Callable[[], Any] = Structures
         self._opened = PerProcess(self._open)
         self._early_store = PerProcess(lambda: self._with_options(None))
@@ -50,6 +56,19 @@ class FlaskNode:
     def store(self) -> Any:
         """Return the replicated object, which is opened at its first use in a process."""
         return self._app.extensions.get(self.prefix.lower(), self._early_store).get()
+
+    def names_in(self, store: Any) -> SiteNames:
+        """Return the names of the site's structures. store: the result of store()."""
+        names = self._names
+        if names is None or names.store is not store:
+            checked_structures(store, "a cache, a session or a rate limit")
+            names = self._names = SiteNames(store, secret_keys_of(self._app), self.settings().site)
+        return names
+
+    def check_site_key(self) -> None:
+        """Raise ConfigError if the cluster does not accept the site's key. Models and uploads do not depend on it."""
+        if self._names is not None or any(settings_with_names(self.config).values()):
+            self.names_in(self.store()).check()
 
     def set_up(self, make: Callable[[], Any], visits: Visits | None) -> PerProcess[Any]:
         """Name the node's class, and return the holder of its object.

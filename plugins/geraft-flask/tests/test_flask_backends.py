@@ -145,8 +145,8 @@ def login(site: Flask) -> Any:
     return SimpleCookie(site.test_client().get("/login").headers["Set-Cookie"])["session"]
 
 
-def test_sites_with_other_secret_keys_have_other_sessions_caches_and_limits(store: Structures) -> None:
-    shop, bank = site_with_sessions(store, "of the shop"), site_with_sessions(store, "of the bank")
+def test_sites_have_other_sessions_caches_and_limits(store: Structures) -> None:
+    shop, bank = site_with_sessions(store, "of the shop"), site_with_sessions(store, "of the bank", GERAFT_SITE="bank")
     cookies = [login(site) for site in (shop, bank)]
     assert [[user_of(site, cookie) for cookie in cookies] for site in (shop, bank)] == [
         ["ann", "nobody"],
@@ -164,19 +164,20 @@ def test_sites_with_other_secret_keys_have_other_sessions_caches_and_limits(stor
 
 
 def test_a_site_keeps_its_sessions_when_its_secret_key_is_replaced(store: Structures) -> None:
-    login(site_with_sessions(store, "of the first site"))
     cookie = login(site_with_sessions(store, "2026"))
     assert user_of(site_with_sessions(store, "2027", SECRET_KEY_FALLBACKS=["2026"]), cookie) == "ann"
     assert user_of(site_with_sessions(store, "2027"), cookie) == "ann", "the cluster knows the new key by now"
     assert user_of(site_with_sessions(store, "2028", SECRET_KEY_FALLBACKS=["2027", "2026"]), cookie) == "ann"
-    assert user_of(site_with_sessions(store, "made up"), cookie) == "nobody"
+    with pytest.raises(ConfigError, match="another SECRET_KEY"):
+        user_of(site_with_sessions(store, "made up", TESTING=True), cookie)
 
 
 def test_a_name_in_the_settings_identifies_a_site_in_place_of_its_keys(store: Structures) -> None:
     login(site_with_sessions(store, "of the first site"))
     cookie = login(site_with_sessions(store, "a", GERAFT_SITE="shop"))
     assert user_of(site_with_sessions(store, "b", GERAFT_SITE="shop"), cookie) == "ann"
-    assert user_of(site_with_sessions(store, "a"), cookie) == "nobody"
+    with pytest.raises(ConfigError, match="GERAFT_SITE=shop"):
+        user_of(site_with_sessions(store, "a", TESTING=True), cookie)
 
 
 def test_a_site_without_a_secret_key_shares_the_plain_names(store: Structures) -> None:
@@ -477,16 +478,15 @@ def test_infinite_timeout_keeps_an_item(cluster: MemoryCluster[Structures], site
     assert cache.get_many("default", "set", "add", "key") == [1, 1, 1, None]
 
 
-def test_key_that_is_drawn_at_each_start_is_reported(store: Structures, caplog: pytest.LogCaptureFixture) -> None:
+def test_key_that_is_drawn_at_each_start_is_refused(store: Structures) -> None:
     def hit(key: str, **settings: str) -> int:
         with site_with_sessions(store, key, **settings).app_context():
             return storage_from_string(STORAGE_URI).incr("ann", 60)
 
-    assert (hit("of the first worker"), caplog.text) == (1, "")
-    assert hit("of the second worker") == 1
-    (name,) = re.findall(r"drawn at each start.*GERAFT_SITE in Flask\) to '(\w+)'", caplog.text)
-    assert hit("of the third worker", GERAFT_SITE=name) == 2
-    assert len(caplog.records) == 1
+    assert hit("of the first worker") == 1
+    with pytest.raises(ConfigError, match="must not be drawn at each start") as refusal:
+        hit("of the second worker")
+    assert hit("of the third worker", GERAFT_SITE=re.findall(r"GERAFT_SITE=(\S+)", str(refusal.value))[0]) == 2
 
 
 def test_a_named_tuple_keeps_its_names(store: Structures) -> None:

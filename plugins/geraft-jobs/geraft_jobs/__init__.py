@@ -44,6 +44,7 @@ apscheduler    GeraftExecutor: runs each job of APScheduler in only one process
 tasks_command  `geraft tasks`
 overview       finds the queues and the failed tasks of all kinds
 stores         finds the store that a setting names
+default_names  keeps the tasks and beats of several sites and applications apart
 waiting        how callers wait for results
 stored_pickles lets Celery and APScheduler load the pickles of 0.8.0 and before
 """

@@ -12,6 +12,7 @@ over.
 from __future__ import annotations
 
 from datetime import datetime
+from functools import cached_property
 from typing import Any
 
 from celery.beat import ScheduleEntry, Scheduler
@@ -22,6 +23,7 @@ from geraft.errors import ConfigError, Conflict, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Election
 from geraft.threads.forked_greenlets import daemon_thread
 from geraft_jobs import sending
+from geraft_jobs.default_names import name_for_application, name_for_site
 from geraft_jobs.stores import store_of
 
 log = get_logger(__name__)
@@ -59,8 +61,8 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
     - geraft_store: The Structures object that geraft.open returned, a function that returns it, or the
       "package.module:name" of either. In Django's settings, write `CELERY_GERAFT_STORE = "geraft_django:store"`.
       Required.
-    - geraft_name: Beats with the same name elect one active beat. Each Celery application of a cluster needs its own
-      name. Default: `celery beat`.
+    - geraft_name: Beats with the same name elect one active beat. By default, each site and each name of a Celery
+      application has its own, and the first one in the cluster has `celery beat`.
     - geraft_lease_seconds: How long after a failure of the active beat another beat takes over. The active beat writes
       to the cluster three times in each such period, so a higher value causes fewer writes. Default: 1.
     """
@@ -70,7 +72,6 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         if not self._given:
             raise ConfigError('set geraft_store in the settings of Celery, as in geraft_store = "mysite.cluster:store"')
         self._store = store_of(self._given)
-        self._name = app.conf.get("geraft_name") or NAME
         self._lease_seconds = float(app.conf.get("geraft_lease_seconds") or LEASE_SECONDS)
         self._held: Election | None = None
         """The election that this beat has won; None while another beat may be active."""
@@ -78,6 +79,14 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         """The last send time and the run count of each task, cached from the cluster. None if they must be read
         again before the next task is sent."""
         super().__init__(app, *args, **kwargs)
+
+    @cached_property
+    def _name(self) -> str:
+        if given := self.app.conf.get("geraft_name"):
+            return str(given)
+        store = self._store.get()
+        of_site = name_for_site(store, NAME, "set geraft_name in the settings of Celery")
+        return name_for_application(store, of_site, self.app.main)
 
     @property
     def info(self) -> str:

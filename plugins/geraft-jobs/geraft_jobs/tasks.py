@@ -19,6 +19,7 @@ from datetime import timedelta, tzinfo
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overload
 
+from geraft.common.no_ops import return_true
 from geraft.common.signatures import signature_of
 from geraft.errors import ConfigError
 from geraft.objects.plain_values import plain_scalar, plain_value
@@ -26,6 +27,8 @@ from geraft.structures import Once, Queue, Structures, Worker
 from geraft.structures.base.state import SECONDS_MAX, check_seconds
 from geraft.structures.coordination.schedules import parse_schedule
 from geraft.structures.queueing.queue_state import check_priority
+from geraft.structures.queueing.settling import through_outage
+from geraft_jobs.default_names import name_for_site
 from geraft_jobs.places import place_of, store_at
 from geraft_jobs.records import FAILED_MAX, LEASE_SECONDS, NAME, RESULT_SECONDS, RESULTS_SUFFIX, Records, new_call
 from geraft_jobs.running import TaskContext, TaskWorker
@@ -122,7 +125,8 @@ class Tasks:
 
     store: the store that holds the tasks, in any form that store_of() accepts. The default is the node in the directory
     GERAFT_DIRECTORY.
-    name: the prefix for the names of the structures in the cluster. Each application needs its own.
+    name: the prefix for the names of the structures in the cluster. All programs that pass the same name share
+    their tasks. By default, each site has its own name, and that of the first site is "tasks".
     result_seconds: how long results are kept; 0 keeps none, and math.inf keeps them for ever.
     lease_seconds: the time after the death of a worker until another worker runs its task.
     failed_max: how many failed runs are kept for `geraft tasks`, each for a week. The oldest are deleted first.
@@ -132,13 +136,13 @@ class Tasks:
         self,
         store: Given | None = None,
         *,
-        name: str = NAME,
+        name: str | None = None,
         result_seconds: float = RESULT_SECONDS,
         lease_seconds: float = LEASE_SECONDS,
         failed_max: int = FAILED_MAX,
     ) -> None:
         _check_count(failed_max, "failed_max")
-        if not isinstance(name, str):
+        if not isinstance(name, str | None):
             raise ConfigError(f"name must be text, not {name!r}")
         if not isinstance(lease_seconds, int | float) or not 0 < lease_seconds <= SECONDS_MAX:
             raise ConfigError(f"lease_seconds must be above 0 and at most {SECONDS_MAX:.0f}, not {lease_seconds!r}")
@@ -148,13 +152,20 @@ class Tasks:
         self.immediate: Immediate | None = None
         """The object that runs tasks in the caller during a `with immediately()` block; None outside such a block."""
         self._keeps_results = bool(result_seconds)
-        self._settings = name, result_seconds, lease_seconds, failed_max
+        self._name = name
+        self._settings = result_seconds, lease_seconds, failed_max
         self.use(store)
 
     def use(self, store: Given | None) -> None:
         """Use this store for the tasks from now on. Call it before the first task is queued."""
-        found = store_of(store_of_environment if store is None else store)
-        self._records = PerCluster(lambda: Records(found.get(), *self._settings))
+        self._store = store_of(store_of_environment if store is None else store)
+        self._records = PerCluster(self._find_records)
+
+    def _find_records(self) -> Records:
+        store, name = self._store.get(), self._name
+        if name is None:
+            name = name_for_site(store, NAME, 'give its tasks a name, as in geraft_jobs.Tasks(store, name="shop")')
+        return Records(store, name, *self._settings)
 
     @property
     def records(self) -> Records:
@@ -162,7 +173,7 @@ class Tasks:
 
     @property
     def store(self) -> Structures:
-        return self.records.store
+        return self._store.get()
 
     @property
     def results(self) -> Any:
@@ -246,7 +257,8 @@ class Tasks:
         time_limit_seconds: Duration | None = None,
         context: TaskContext = nullcontext,
     ) -> Worker[Any]:
-        """Return a worker for these queues, by default for the queues of all known tasks.
+        """Return a worker for these queues, by default for the queues of all known tasks. If the tasks have no
+        `name`, this waits until the cluster answers.
 
         take_turns: whether the queues are served round-robin. With False, a queue is served only while all earlier ones
         are empty. The default is False if queues are named, and True otherwise.
@@ -262,8 +274,9 @@ class Tasks:
         """
         limit_seconds = _checked_limit(time_limit_seconds)
         named = [self._checked_queue(one) for one in queues]
+        self._store.get()  # a node that can't be opened is an error, and not an outage
         return TaskWorker(
-            self.records,
+            through_outage(self._records.get, return_true),
             self.known,
             named or sorted({one.queue for one in self.known.values()}) or ["default"],
             threads=threads,

@@ -609,7 +609,7 @@ def test_the_command_names_what_is_wrong(tmp_path: Path) -> None:
     assert result.exit_code == 2 and re.search("'no.such.module' can't be imported", result.output)
 
 
-@pytest.mark.parametrize(("option", "value"), [("name", None), ("lease_seconds", "30"), ("lease_seconds", 0)])
+@pytest.mark.parametrize(("option", "value"), [("name", 5), ("lease_seconds", "30"), ("lease_seconds", 0)])
 def test_wrong_option_fails_when_the_tasks_are_created(option: str, value: Any) -> None:
     with pytest.raises(ConfigError, match=option):
         Tasks(**{option: value})
