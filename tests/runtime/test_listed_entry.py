@@ -298,7 +298,7 @@ def test_two_machines_with_their_own_data_that_start_together_do_not_both_run(
     machines.write("n2")
     machines.stop("n2")
     together, start = threading.Barrier(2, timeout=30), Transport.start
-    monkeypatch.setattr(Transport, "start", lambda transport: (together.wait(), start(transport)))
+    monkeypatch.setattr(Transport, "start", lambda *arguments: (together.wait(), start(*arguments)))
     with ThreadPoolExecutor(2) as pool:
         errors = [started.exception() for started in [pool.submit(machines.start, id) for id in ("n1", "n2")]]
     assert BootstrapRefused in map(type, errors)
