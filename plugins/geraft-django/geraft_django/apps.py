@@ -17,7 +17,7 @@ from geraft.frameworks.preloading import preload
 from geraft.node.web_servers import open_with_web_server
 from geraft.settings.misspelt import warn_of_misspelt_variables
 from geraft.settings.url_sites import LOADED_SITES
-from geraft.sites import NAME_FINDERS, NODE_FINDERS, STORES_OF_TESTS
+from geraft.sites import NAME_FINDERS, STORES_OF_TESTS
 from geraft_django import conf, during_tests, late
 
 log = Logger(__name__)
@@ -39,7 +39,6 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
             LOADED_SITES.append(conf.loaded_sites)
             STORES_OF_TESTS.append(_store_of_tests)
             NAME_FINDERS.append(_names_of_directory)
-            NODE_FINDERS.append(during_tests.refuse_site_directory)
         # Django creates all configurations before it imports models or calls any ready().
         run_before_first_query(arguments)
 

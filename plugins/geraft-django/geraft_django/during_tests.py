@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from geraft.errors import ConfigError
+from geraft.sites import NODE_FINDERS
 from geraft.threads.late_imports import late_import
 from geraft_django import conf
 from geraft_django.options import check_structures_for
@@ -74,3 +75,6 @@ def refuse_site_directory(directory: str) -> None:
             f"tests must not use the site's real node in {directory}: if they need a node, set"
             ' GERAFT["REAL_CLUSTER_IN_TESTS"] = True, with a DIRECTORY for tests'
         )
+
+
+NODE_FINDERS.append(refuse_site_directory)

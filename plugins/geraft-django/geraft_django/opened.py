@@ -13,6 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 import geraft
 from geraft.common.no_ops import return_true
 from geraft.node.opener import mark_site_keys
+from geraft.sites import STORES_OF_TESTS
 from geraft.threads.late_imports import late_import
 from geraft.web import SiteNames, Visits
 from geraft_django import conf, during_tests, late
@@ -101,6 +102,10 @@ def store_of_tests() -> Any:
     if _in_tests:
         return _in_tests[-1]
     return _in_memory.get() if during_tests.is_cluster_in_memory() else None
+
+
+# The app registers this too, but Django 5.2 loads no apps in a worker of `test --parallel` that a fork server starts.
+STORES_OF_TESTS.append(store_of_tests)
 
 
 def site_node() -> Any:

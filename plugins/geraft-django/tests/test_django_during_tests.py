@@ -109,6 +109,7 @@ class Mixed(GeraftTestMixin, Plain):
 
 class Refused(SimpleTestCase):
     def test_what_needs_a_node(self):
+        django.setup()  # Django 5.2 leaves this out in the workers of a fork server
         ways = [lambda: geraft.db.connect(store())]
         if "GERAFT_DIRECTORY" in os.environ:
             ways += [lambda: call_command("geraft", "status"), UrlNode(DIRECTORY, "geraft.structures:Structures").get]
