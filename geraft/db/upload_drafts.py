@@ -1,13 +1,25 @@
 """An upload that is open for writing: a local temporary file, whose content replaces the upload as a whole."""
 
 import hashlib
+import os
 import warnings
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Callable
 from functools import partial
 from tempfile import NamedTemporaryFile
 from typing import Any
 
+from geraft.common.logs import Logger
+from geraft.common.no_ops import return_false
 from geraft.db.uploads import CHUNK_BYTES, Upload, Uploads, name_taken
+from geraft.threads.process_exit import ExitStep, exit_steps
+
+log = Logger(__name__)
+
+_unclosed: dict[UploadDraft, None] = {}
+"""The drafts that this process has not closed, the oldest first."""
+_dropped: deque[UploadDraft] = deque()
+"""Those of them to which the program has no reference any more."""
 
 
 class UploadDraft:
@@ -26,20 +38,10 @@ class UploadDraft:
         self._copy.writelines(old.parts(0, old.size) if old else ())
         self._copy.flush()
         self._stored_digest = self._digest() if old else b""
-        self._is_dropped = False
+        self.is_in_block: Callable[[], bool] = return_false
+        """Returns whether a `with` block decides if the content is stored."""
         self.file = open(self._copy.name, mode.replace("x", "w"), **options)  # noqa: SIM115
-
-    def write(self, data: Any) -> int:
-        self._check_not_dropped()
-        return self.file.write(data)
-
-    def writelines(self, lines: Iterable[Any]) -> None:
-        self._check_not_dropped()
-        self.file.writelines(lines)
-
-    def _check_not_dropped(self) -> None:
-        if self._is_dropped:  # as in storage.open(name, "w").write(text)
-            raise ValueError(f"nothing can close and store {self._name!r}: use `with storage.open(...) as file`")
+        _unclosed[self] = None
 
     def store(self) -> None:
         """Store the flushed content if it has changed. Raises the errors of Uploads._replace."""
@@ -53,25 +55,51 @@ class UploadDraft:
 
     def close(self, *, discard: bool) -> None:
         """Store the content unless `discard` is set, and delete the local file."""
+        _unclosed.pop(self, None)
         with self._copy:
             self.file.close()
             if not discard:
                 self.store()
 
     def drop(self) -> None:
-        """Report content that is lost because nothing has flushed or closed the file, and refuse its further use.
+        """Queue a draft that nothing can close any more for store_dropped().
 
         This runs in a finalizer, which may interrupt code that holds any lock. So it calls neither the cluster nor the
         site's log handlers. Python would hide a ResourceWarning by default.
         """
-        self._is_dropped = True
-        with self._copy:
-            self.file.close()
-            if self._digest() != self._stored_digest:
-                advice = "use `with storage.open(...) as file`"
-                message = f"the file {self._name!r} was not stored, because it was never closed: {advice}"
-                warnings.warn(message, RuntimeWarning, stacklevel=3)  # the code that has dropped the file
+        if self not in _unclosed:  # in a forked child
+            return
+        if not self.file.closed:
+            self.file.flush()
+        has_changes = self._digest() != self._stored_digest
+        _dropped.append(self)
+        if has_changes:
+            message = f"{self._name!r} was never closed, and is stored late: use `with storage.open(...) as file`"
+            warnings.warn(message, RuntimeWarning, stacklevel=3)  # the code that has dropped the file
 
     def _digest(self) -> bytes:
         with open(self._copy.name, "rb") as content:
             return hashlib.file_digest(content, "sha256").digest()
+
+
+def store_dropped(**_: Any) -> None:
+    """Store the drafts that were dropped without a close, as a disk would. Logs the errors."""
+    while _dropped:
+        try:
+            draft = _dropped.popleft()
+        except IndexError:  # another thread was faster
+            return
+        try:
+            draft.close(discard=False)
+        except Exception:
+            log.exception("the file %r was never closed, and could not be stored", draft._name)
+
+
+def _store_at_exit() -> None:
+    _dropped.extend([draft for draft in list(_unclosed) if not draft.is_in_block() and draft not in _dropped])
+    store_dropped()
+
+
+exit_steps[ExitStep.STORE_UNCLOSED_UPLOADS] = _store_at_exit
+os.register_at_fork(after_in_child=_unclosed.clear)
+os.register_at_fork(after_in_child=_dropped.clear)

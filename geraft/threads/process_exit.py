@@ -30,8 +30,9 @@ UWSGI_EXIT_SECONDS = 30.0
 
 
 class ExitStep(Enum):
-    """The steps of the stop, in their order. The pending calls come first, as they may need a takeover of the node."""
+    """The steps of the stop, in their order. The pending writes come first, as they may need a takeover of the node."""
 
+    STORE_UNCLOSED_UPLOADS = auto()
     SEND_PENDING_CALLS = auto()
     CANCEL_TAKEOVERS = auto()
     STOP_HOSTS = auto()

@@ -13,6 +13,7 @@ import weakref
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -20,12 +21,13 @@ from django import db, http
 from django.conf import settings
 from django.core import exceptions, files
 from django.core.files.storage import FileSystemStorage, Storage, storages
+from django.core.signals import request_finished
 from django.db.models.fields.files import FieldFile
 from django.utils import cache, deconstruct
 from django.views.decorators.http import require_safe
 
 from geraft.db.upload_copies import COPIES_BYTES_MAX, UploadCopies
-from geraft.db.upload_drafts import UploadDraft
+from geraft.db.upload_drafts import UploadDraft, store_dropped
 from geraft.db.upload_names import fits, shortened
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, uploads_of_site
 from geraft_django import late, opened
@@ -72,6 +74,7 @@ class GeraftStorage(Storage):  # type: ignore[misc]
     @property
     def uploads(self) -> Uploads:
         """The files of this storage. Opens the site's store at the first use."""
+        store_dropped()
         return uploads_of_site(opened.store(late.Structures), self.database, self.bytes_max)
 
     def path(self, name: str) -> str:
@@ -168,7 +171,8 @@ class StoredFile(files.File):  # type: ignore[misc]
     """A file of a GeraftStorage. In a mode that writes, it works on a temporary copy, which is stored as a whole.
 
     In a `with` block, the end of the block stores the copy, and an exception discards it. Outside a `with` block,
-    `flush` and `close` store it. Content that is neither flushed nor closed is discarded with a RuntimeWarning.
+    `flush` and `close` store it. A file that is never closed causes a RuntimeWarning, and is stored at the process's
+    next use of a storage, at the end of the request, or at the exit.
 
     Only the mode "w" replaces the changes of another writer. In the other modes, storing raises
     geraft.db.TransactionAborted if the file has changed since it was opened, and FileExistsError if another writer has
@@ -197,11 +201,16 @@ class StoredFile(files.File):  # type: ignore[misc]
             return self
         self._draft = draft = UploadDraft(self._storage.uploads, self.name, mode, **options)
         self.file, self._on_drop = draft.file, weakref.finalize(self, draft.drop)
+        draft.is_in_block = partial(_is_in_block, weakref.ref(self))
+        self._on_drop.atexit = False  # geraft stores the file before it stops the node
         return self
 
-    # Python may drop this object between the lookup of a method and its call. The draft then refuses the write.
-    write = property(lambda self: (self._draft or self.file).write)
-    writelines = property(lambda self: (self._draft or self.file).writelines)
+    # Unlike the base class's properties, methods keep this object alive, as in storage.open(name, "w").write(text).
+    def write(self, data: Any) -> Any:
+        return self.file.write(data)
+
+    def writelines(self, lines: Any) -> None:
+        self.file.writelines(lines)
 
     def flush(self) -> None:
         """Store the content so far, except within the file's `with` block."""
@@ -243,6 +252,10 @@ class StoredFile(files.File):  # type: ignore[misc]
             logger.warning("the file %r keeps its old content: %s ended its block", self.name, type(error).__name__)
 
 
+def _is_in_block(reference: weakref.ref[StoredFile]) -> bool:
+    return (file := reference()) is not None and file._is_in_block
+
+
 def _enter_field_file(self: FieldFile) -> Any:
     if isinstance(file := getattr(self, "_file", None), StoredFile):
         file._is_in_block = True
@@ -259,6 +272,7 @@ def _exit_field_file(self: FieldFile, kind: object, error: BaseException | None,
     return _exit_of_django(self, kind, error, traceback)
 
 
+request_finished.connect(store_dropped)
 _enter_of_django, FieldFile.__enter__ = FieldFile.__enter__, _enter_field_file
 _exit_of_django, FieldFile.__exit__ = FieldFile.__exit__, _exit_field_file
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import io
 import os
 import re
+import subprocess
 import sys
 import time
 import warnings
-import zipfile
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime
@@ -27,6 +28,7 @@ from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
 from django.core.files.base import ContentFile, File
 from django.core.files.storage import FileSystemStorage, default_storage, storages
 from django.core.management import CommandError, call_command
+from django.core.signals import request_finished
 from django.db import connections
 from django.db.models.fields.files import FieldFile, FileField
 from django.http import Http404, HttpRequest, HttpResponse
@@ -247,30 +249,42 @@ def test_file_of_a_model_is_stored_at_a_normal_end(storage: Any, end: BaseExcept
     assert content_of(storage, "a") == content
 
 
-def test_only_content_that_is_neither_flushed_nor_closed_is_reported(storage: Any) -> None:
-    with pytest.warns(Warning) as caught:
-        storage.open("closed", "w").close()
-        storage.open("closed").read()
-        storage.open("closed", "r+")
-        zipfile.ZipFile(storage.open("a.zip", "wb"), "w").close()
-        file = storage.open("closed", "a")
-        file.write("lost")
-        del file
-    reports = [str(one.message).partition(",")[0] for one in caught if one.category is RuntimeWarning]
-    assert (reports, storage.listdir("")) == (["the file 'closed' was not stored"], ([], ["a.zip", "closed"]))
+@pytest.mark.parametrize(("mode", "content"), [("w", b"new"), ("a", b"old!new"), ("r+", b"new!")])
+def test_file_that_is_never_closed_is_stored_before_the_next_use(storage: Any, mode: str, content: bytes) -> None:
+    storage.save("a", ContentFile("old!"))
+    with pytest.warns(RuntimeWarning, match="'a' was never closed"):
+        storage.open("a", mode).write("new")
+    assert content_of(storage, "a") == content
 
 
 @pytest.mark.filterwarnings("ignore:.*never closed")
-@pytest.mark.parametrize("mode", ["w", "a", "r+"])
-def test_write_to_a_file_that_nothing_can_close_is_refused(storage: Any, mode: str) -> None:
-    storage.save("a", ContentFile("old"))
-    with pytest.raises(ValueError, match="with storage"):
-        storage.open("a", mode).write("new")
-    with pytest.raises(ValueError, match="with storage"):
-        storage.open("a", mode).writelines(["new"])
-    with pytest.raises(ValueError, match="closed file"):
-        storage.open("a", mode).file.write("new")
-    assert content_of(storage, "a") == b"old"
+def test_file_that_its_wrapper_leaves_open_is_stored_at_the_end_of_the_request(storage: Any) -> None:
+    uploads = storage.uploads
+    with gzip.open(storage.open("a.gz", "wb"), "wt") as file:
+        file.write("new")
+    del file
+    request_finished.send(None)
+    assert uploads.exists("a.gz") and gzip.decompress(content_of(storage, "a.gz")) == b"new"
+
+
+UNCLOSED = """
+import os, sys, django
+from django.conf import settings
+settings.configure(INSTALLED_APPS=["geraft_django"], GERAFT={"TIMEOUT_SECONDS": 60})
+django.setup()
+from geraft_django.storage import GeraftStorage
+storage = GeraftStorage()
+print(*[storage.open(name, "r").read() for name in storage.listdir("")[1]])
+unclosed, in_block = storage.open("unclosed", "a"), storage.open("in block", "w").__enter__()
+unclosed.write("whole"), in_block.write("half")
+"""
+
+
+@pytest.mark.slow
+def test_exit_stores_an_unclosed_file_unless_its_block_is_unfinished(tmp_path: Path) -> None:
+    variables = os.environ | {"GERAFT_DIRECTORY": str(tmp_path / "n1"), "GERAFT_LISTEN": free_addresses(1)[0]}
+    command = [sys.executable, "-c", UNCLOSED]
+    assert [subprocess.check_output(command, env=variables, timeout=120) for _ in range(2)] == [b"\n", b"whole\n"]
 
 
 @pytest.mark.parametrize("is_of_model", [False, True])
