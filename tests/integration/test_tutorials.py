@@ -325,7 +325,7 @@ def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(
 
 def run_page(page: str, tmp_path: Path) -> None:
     """Write the files of the page, run its commands on free ports, and compare their output with the page."""
-    page = re.sub(r"~(?=/\w+-data)", str(tmp_path), page)
+    page = re.sub(r"~(?=/\w+-data)", f"{tmp_path}-home", page)  # outside the project
     places = sorted(set(re.findall(r"127\.0\.0\.\d:\d+", page)))
     free = dict(zip(places, free_addresses(len(places)), strict=True))
     page = re.sub(r"127\.0\.0\.\d:\d+", lambda place: free[place[0]], page)

@@ -72,12 +72,13 @@ def test_every_site_setting_is_documented_with_its_default() -> None:
 
 
 def test_every_django_setting_is_documented() -> None:
-    from geraft_django import cache, checks, conf, storage
+    from geraft_django import checks, conf, storage
     from geraft_django.db import options
+    from geraft_django.options import MAX_ENTRIES
 
     assert rows_under("The dict GERAFT").keys() == set(conf.KEYS) - set(SETTING_NAMES)
     check_section("Database options", options.DEFAULTS)
-    check_section("Cache options", dict.fromkeys(checks.OPTIONS) | {"MAX_ENTRIES": cache.MAX_ENTRIES})
+    check_section("Cache options", dict.fromkeys(checks.OPTIONS) | {"MAX_ENTRIES": MAX_ENTRIES})
     check_section("Upload options", {field.name: field.default for field in dataclasses.fields(storage.GeraftStorage)})
 
 
