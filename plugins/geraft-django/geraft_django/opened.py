@@ -93,15 +93,14 @@ def store(kind: type[Any] | None = None) -> Any:
 
 def any_store() -> Any:
     """Return the result of store(), whatever its class."""
-    held = store_of_tests()
-    return _opened.get() if held is None else held
+    if _in_tests:
+        return _in_tests[-1]
+    return (_in_memory if during_tests.is_cluster_in_memory() else _opened).get()
 
 
 def store_of_tests() -> Any:
     """Return the object in memory that replaces the site's cluster during tests; None if the real cluster is in use."""
-    if _in_tests:
-        return _in_tests[-1]
-    return _in_memory.get() if during_tests.is_cluster_in_memory() else None
+    return any_store() if _in_tests or during_tests.is_cluster_in_memory() else None
 
 
 # The app registers this too, but Django 5.2 loads no apps in a worker of `test --parallel` that a fork server starts.

@@ -54,6 +54,7 @@ import django
 import geraft.db
 import geraft_jobs.celery
 from celery import Celery
+from django.apps import apps
 from django.conf import settings
 from django.core.cache import cache
 from django.core.files.base import ContentFile
@@ -109,9 +110,8 @@ class Mixed(GeraftTestMixin, Plain):
 
 class Refused(SimpleTestCase):
     def test_what_needs_a_node(self):
-        django.setup()  # Django 5.2 leaves this out in the workers of a fork server
         ways = [lambda: geraft.db.connect(store())]
-        if "GERAFT_DIRECTORY" in os.environ:
+        if "GERAFT_DIRECTORY" in os.environ and apps.ready:  # Django 5.2 loads none in the workers of a fork server
             ways += [lambda: call_command("geraft", "status"), UrlNode(DIRECTORY, "geraft.structures:Structures").get]
         for way in ways:
             self.assertRaisesMessage(ConfigError, "REAL_CLUSTER_IN_TESTS", way)
