@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from home_project import project_is_home  # noqa: F401
 
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("celery")
@@ -87,6 +86,7 @@ class Site:
             "LEASE_SECONDS": str(LEASE_SECONDS),
             "MEMBERS": processes.members,
             "GERAFT_DIRECTORY": str(processes.folder / "n1"),
+            "HOME": str(processes.folder),  # only such a project may contain a data directory
             "GERAFT_PLUGINS_OFF": "",  # `geraft worker` is a plugin's command
             "DJANGO_SETTINGS_MODULE": "django_settings" if way == "django" else "",
         }
