@@ -6,6 +6,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any
 
@@ -32,15 +33,25 @@ class UploadDraft:
         self._uploads, self._name = uploads, name
         if "x" in mode and uploads.exists(name):
             raise name_taken(name)
-        old = Upload(uploads, name) if "r" in mode or ("a" in mode and uploads.exists(name)) else None
-        self._old_id = None if "w" in mode else old.id if old else ""
-        self._copy = NamedTemporaryFile()  # noqa: SIM115
-        self._copy.writelines(old.parts(0, old.size) if old else ())
-        self._copy.flush()
+        try:
+            found: Upload | None = Upload(uploads, name)
+        except FileNotFoundError:
+            if "r" in mode:
+                raise
+            found = None
+        self._old_id, self._replaces_any = found.id if found else "", "w" in mode
+        old = None if "w" in mode else found
+        self._copy = NamedTemporaryFile(delete=False)  # noqa: SIM115  # the exit of a forked child must not delete it
+        try:
+            with self._copy:
+                self._copy.writelines(old.parts(0, old.size) if old else ())
+            self.file = open(self._copy.name, mode.replace("x", "w"), **options)  # noqa: SIM115
+        except BaseException:
+            os.unlink(self._copy.name)
+            raise
         self._stored_digest = self._digest() if old else b""
         self.is_in_block: Callable[[], bool] = return_false
         """Returns whether a `with` block decides if the content is stored."""
-        self.file = open(self._copy.name, mode.replace("x", "w"), **options)  # noqa: SIM115
         _unclosed[self] = None
 
     def store(self) -> None:
@@ -50,16 +61,19 @@ class UploadDraft:
         with open(self._copy.name, "rb") as content:
             self._uploads.check_size(content.seek(0, 2))
             content.seek(0)
-            new_id = self._uploads._replace(self._name, iter(partial(content.read, CHUNK_BYTES), b""), self._old_id)
-        self._old_id, self._stored_digest = None if self._old_id is None else new_id, digest
+            parts = iter(partial(content.read, CHUNK_BYTES), b"")
+            self._old_id = self._uploads._replace(self._name, parts, None if self._replaces_any else self._old_id)
+        self._stored_digest = digest
 
     def close(self, *, discard: bool) -> None:
         """Store the content unless `discard` is set, and delete the local file."""
         _unclosed.pop(self, None)
-        with self._copy:
+        try:
             self.file.close()
             if not discard:
                 self.store()
+        finally:
+            Path(self._copy.name).unlink(missing_ok=True)
 
     def drop(self) -> None:
         """Queue a draft that nothing can close any more for store_dropped().
@@ -83,20 +97,22 @@ class UploadDraft:
 
 
 def store_dropped(**_: Any) -> None:
-    """Store the drafts that were dropped without a close, as a disk would. Logs the errors."""
+    """Store the drafts that were dropped without a close, as a disk would, unless the upload has changed since.
+    Logs the errors."""
     while _dropped:
         try:
             draft = _dropped.popleft()
         except IndexError:  # another thread was faster
             return
         try:
-            draft.close(discard=False)
+            draft._replaces_any = False  # the program may have written or deleted the file since
+            draft.close(discard=draft.is_in_block())
         except Exception:
             log.exception("the file %r was never closed, and could not be stored", draft._name)
 
 
 def _store_at_exit() -> None:
-    _dropped.extend([draft for draft in list(_unclosed) if not draft.is_in_block() and draft not in _dropped])
+    _dropped.extend([draft for draft in list(_unclosed) if draft not in _dropped])
     store_dropped()
 
 

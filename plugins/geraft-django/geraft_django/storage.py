@@ -172,7 +172,7 @@ class StoredFile(files.File):  # type: ignore[misc]
 
     In a `with` block, the end of the block stores the copy, and an exception discards it. Outside a `with` block,
     `flush` and `close` store it. A file that is never closed causes a RuntimeWarning, and is stored at the process's
-    next use of a storage, at the end of the request, or at the exit.
+    next use of a storage, at the end of the request, or at the exit, unless another writer has changed the file.
 
     Only the mode "w" replaces the changes of another writer. In the other modes, storing raises
     geraft.db.TransactionAborted if the file has changed since it was opened, and FileExistsError if another writer has

@@ -267,6 +267,18 @@ def test_file_that_its_wrapper_leaves_open_is_stored_at_the_end_of_the_request(s
     assert uploads.exists("a.gz") and gzip.decompress(content_of(storage, "a.gz")) == b"new"
 
 
+@pytest.mark.filterwarnings("ignore:.*never closed")
+@pytest.mark.parametrize(("exists", "is_deleted"), [(False, False), (True, False), (True, True)])
+def test_file_that_is_stored_late_undoes_no_newer_change(storage: Any, exists: bool, is_deleted: bool) -> None:
+    if exists:
+        storage.save("a", ContentFile("old"))
+    abandoned = storage.open("a", "w")
+    abandoned.write("half")
+    storage.delete("a") if is_deleted else storage.write("a", ContentFile("new"), overwrite=True)
+    del abandoned
+    assert not storage.exists("a") if is_deleted else content_of(storage, "a") == b"new"
+
+
 UNCLOSED = """
 import os, sys, django
 from django.conf import settings
@@ -276,6 +288,9 @@ from geraft_django.storage import GeraftStorage
 storage = GeraftStorage()
 print(*[storage.open(name, "r").read() for name in storage.listdir("")[1]])
 unclosed, in_block = storage.open("unclosed", "a"), storage.open("in block", "w").__enter__()
+if os.fork() == 0:
+    sys.exit()
+os.wait()
 unclosed.write("whole"), in_block.write("half")
 """
 
