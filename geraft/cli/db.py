@@ -116,8 +116,9 @@ def _node_options(verb: Verb) -> Verb:
 @click.option("--replace", "replaces", is_flag=True, help="Replace a database that has tables.")
 @click.option(
     "--rewrite-decimals/--keep-decimals",
-    default=True,
-    help="Correct the last bit of decimals that an older SQLite has rounded differently, so that queries find them.",
+    default=None,
+    help="Whether to correct decimals that an older SQLite has rounded differently. By default, those of Django's"
+    " models are corrected, and others stop the import.",
 )
 def import_(
     file: Path,
@@ -126,7 +127,7 @@ def import_(
     factory: Callable[[], Any] | None,
     timeout_seconds: float,
     replaces: bool,
-    rewrite_decimals: bool,
+    rewrite_decimals: bool | None,
 ) -> None:
     """Replace the content of a database of the cluster by the SQLite file FILE, in one transaction.
 

@@ -54,7 +54,7 @@ def import_file(
     name: str = "default",
     *,
     replace: bool = False,
-    rewrite_decimals: bool = True,
+    rewrite_decimals: bool | None = None,
     timeout: float = 30.0,
     on_progress: OnProgress | None = None,
 ) -> int:
@@ -64,8 +64,9 @@ def import_file(
     store, name, timeout: the same as for connect().
     replace: allow the import to overwrite a database that already has tables.
     rewrite_decimals: SQLite stores decimal numbers as floats, and an older version may have rounded them differently
-    from the version that geraft uses. The import corrects such values in decimal and numeric columns, so that queries
-    still find them. Pass False to keep every bit.
+    from the version that geraft uses. A query that passes such a number as text then misses the row. True corrects such
+    values in decimal and numeric columns, and False keeps every bit. By default, the import corrects the columns of
+    Django's models, and fails if another column has such values.
     on_progress: a callback that receives the stages "reading", "checking", "converting" (only if the database page size
     is not 4096), "preparing" and "sending".
 
@@ -295,7 +296,7 @@ def _measure_file(path: str | os.PathLike[str], timeout: float) -> tuple[int, in
 
 @contextmanager
 def _checked_copy(
-    path: str | os.PathLike[str], timeout: float, report: OnProgress, rewrites_decimals: bool
+    path: str | os.PathLike[str], timeout: float, report: OnProgress, rewrites_decimals: bool | None
 ) -> Iterator[apsw.Connection]:
     """Yield a temporary copy of an SQLite file, checked for damage and with pages of PAGE_BYTES."""
     with ExitStack() as stack:
@@ -312,10 +313,13 @@ def _checked_copy(
                     f"{path} is damaged, or its program replaces a function or a collation of SQLite: {damage}. Drop"
                     " that index in a copy of the file, import the copy, and let your program create the index again"
                 )
-        if rewrites_decimals:
-            advice = "--keep-decimals or rewrite_decimals=False imports them as they are"
+        if rewrites_decimals is not False:
+            advice = (
+                "drop the indexes that need your program's functions in a copy of the file, and create them again after"
+                " the import; with --keep-decimals or rewrite_decimals=False, queries miss the misrounded values"
+            )
             with _translating_errors(f"nothing was imported, as the decimals of {path} can't be corrected ({advice})"):
-                rewrite_misrounded(copy)
+                rewrite_misrounded(copy, is_requested=bool(rewrites_decimals))
         if copy.pragma("page_size") != PAGE_BYTES:
             _report_statements(copy, partial(report, "converting", 0, 0))
             advice = f"run PRAGMA journal_mode = DELETE, PRAGMA page_size = {PAGE_BYTES} and VACUUM in its program"

@@ -55,8 +55,11 @@ def rows_of(store: Structures, path: Path, sql: str, *values: object) -> list[An
         return connection.execute(sql, values).fetchall()
 
 
-def test_import_can_keep_misrounded_decimals(store: Structures, path: Path) -> None:
-    make_file(path, "CREATE TABLE places (x decimal); INSERT INTO places VALUES (old())")
+@pytest.mark.parametrize("columns", ["x NUMERIC(9, 6)", "x DECIMAL", "x decimal, name AS (lower(x)) STORED"])
+def test_user_decides_about_columns_that_may_need_no_rewrite(store: Structures, path: Path, columns: str) -> None:
+    make_file(path, f"CREATE TABLE places ({columns}); INSERT INTO places VALUES (old())")
+    with pytest.raises(sqlite3.DatabaseError, match=r'"places"\."x".*--rewrite-decimals.*--keep-decimals'):
+        import_file(store, path, path.stem)
     import_file(store, path, path.stem, rewrite_decimals=False)
     assert rows_of(store, path, "SELECT x FROM places") == [(OLD,)]
 
@@ -81,7 +84,7 @@ def test_rewrite_changes_only_the_misrounded_decimals(
         INSERT INTO sqlite_master VALUES ('table', 'v', 'v', 0, 'CREATE VIRTUAL TABLE v USING unknown (x decimal)')""",
     )
     before = path.read_bytes()
-    import_file(store, path, path.stem)
+    import_file(store, path, path.stem, rewrite_decimals=True)
     assert rows_of(store, path, 'SELECT * FROM "a ""b""?" WHERE "c"";" = ?', TEXT) == [(NEW, NEW)]
     assert rows_of(store, path, "SELECT * FROM visits") == [(NEW, OLD, NEW)]
     assert rows_of(store, path, "SELECT x FROM odd WHERE rowid IN (5, 6, 8)") == [(math.inf,), (0.1 + 0.2,), (NEW,)]
