@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from inspect import isclass, ismethod
 from typing import Any, NamedTuple
 
@@ -181,7 +182,7 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
         if job.misfire_grace_time is not None and late_seconds > job.misfire_grace_time:
             return run_job(job, *about)  # only returns the event of a missed run
         try:
-            with self._turn(job, name, spacing) as is_here:
+            with self._turn(job, name, run_time, spacing) as is_here:
                 if not is_here:
                     return []
                 if self._exceeds_max_instances(job, name):
@@ -197,16 +198,17 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
             return missed
 
     @contextmanager
-    def _turn(self, job: Any, name: str, spacing: Spacing) -> Iterator[bool]:
+    def _turn(self, job: Any, name: str, run_time: datetime, spacing: Spacing) -> Iterator[bool]:
         """Yield whether this process executes the run. The run counts towards max_instances until the block ends."""
         if is_of_one_process(job):
             yield True
             return
         store = self._store.get()
+        # A site may add any number of jobs with a date, so these records must expire.
+        dates = store.with_options(timeout_seconds=PATIENCE_SECONDS).cache(f"{self._name} dates")
+        take_time = partial(dates.add, f"{name} {run_time.timestamp()}", True)
         if isinstance(job.trigger, DateTrigger):
-            # A site may add any number of these jobs, so their records must expire.
-            dates = store.with_options(timeout_seconds=PATIENCE_SECONDS).cache(f"{self._name} dates")
-            yield dates.add(f"{name} {spacing.slot.timestamp()}", True, ttl_seconds=DATES_SECONDS)
+            yield take_time(ttl_seconds=DATES_SECONDS)
             return
         with store.once(self._name_of_runs(name, spacing.is_requested)).at(
             spacing.slot,
@@ -214,7 +216,8 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
             running_max=0 if spacing.is_requested else job.max_instances,  # a skipped request is reported
             timeout_seconds=PATIENCE_SECONDS,
         ) as slot:
-            yield slot is not None
+            # A requested run may be a regular one for another process.
+            yield slot is not None and take_time(ttl_seconds=2 * PATIENCE_SECONDS)
 
     def _name_of_runs(self, name: str, are_requested: bool) -> str:
         """Return the name of a job's Once. Requested runs have their own, so that they displace no regular run."""

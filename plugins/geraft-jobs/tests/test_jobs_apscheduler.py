@@ -77,7 +77,7 @@ def test_each_run_of_an_interval_comes_once_though_each_process_counts_from_its_
         time.sleep(0.07)
     wait_until("some runs have come", lambda: len(ran) >= 4)
     assert len(ran) <= (time.monotonic() - began) / 0.5 + 1
-    (name,) = cluster.object().names("apscheduler")
+    (name,) = cluster.object().names("apscheduler").keys() - {"apscheduler dates"}
     assert name.endswith("test_jobs_apscheduler:note interval[0:00:00.500000]")
 
 
@@ -223,7 +223,7 @@ def test_the_example_of_the_manual_works(
         "it runs", lambda: messages.append(capsys.readouterr().out) or "in one of four workers" in "".join(messages)
     )
     site["scheduler"].shutdown()
-    assert [*cluster.object().names()] == ["apscheduler mysite:clean_up interval[0:00:00.100000]"]
+    assert [*cluster.object().names()] == ["apscheduler dates", "apscheduler mysite:clean_up interval[0:00:00.100000]"]
 
 
 def test_runs_of_one_time_are_distinguished_from_the_next_run() -> None:
@@ -344,4 +344,17 @@ def test_request_beyond_max_instances_is_reported_as_missed(schedulers: list[Any
         wait_until("the request is reported", lambda: missed)
     finally:
         ends.set()
+    assert len(ran) == 1
+
+
+def test_run_that_is_requested_in_one_process_and_regular_in_another_takes_place_once(schedulers: list[Any]) -> None:
+    """A shared job store has the same effect."""
+    moment = datetime.now(UTC)
+    for one in schedulers:
+        one.start(paused=True)
+        add_hourly(one, next_run_time=moment)
+    schedulers[0].modify_job("prices", next_run_time=moment)
+    for one in schedulers:
+        one.resume()
+    wait_until_idle(schedulers)
     assert len(ran) == 1
