@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -37,8 +38,8 @@ def check_directory(settings: SiteSettings, code_directories: Iterable[str | os.
         return
     raise ConfigError(
         f"{setting} is {fault}. Choose an absolute path NEW outside the project that does not exist yet. If the site"
-        f" has data, stop it and run `mv {directory} NEW`, or move it from the previous release. Then remove the"
-        f" directory from the site's settings, and set the environment variable {variable} to NEW"
+        f" has data, stop it and run `mv {shlex.quote(str(directory))} NEW`, or move it from the previous release."
+        f" Then remove the directory from the site's settings, and set the environment variable {variable} to NEW"
     )
 
 

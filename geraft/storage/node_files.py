@@ -7,6 +7,7 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
+from fnmatch import fnmatch
 from glob import glob
 from pathlib import Path
 
@@ -44,6 +45,11 @@ TRANSIENT_SUFFIXES = (
 RESTORING = ".restoring"
 """Subdirectory of a data directory that exists from the first step of a restore until the log is in place."""
 GIT_IGNORE = ".gitignore"
+OWN_NAMES = (
+    *(name + suffix for name in LOG_NAMES.values() for suffix in ("", *STORE_SUFFIXES, *TRANSIENT_SUFFIXES)),
+    *("snapshots", "databases", "data.db*", "set-aside", "node.log*", "own-class", "backup-settings", "founded-by-url"),
+)
+"""Patterns for the entries that geraft creates in a data directory."""
 
 SUFFIXES = "|".join(map(re.escape, STORE_SUFFIXES + TRANSIENT_SUFFIXES))
 LOGS = "|".join(map(re.escape, LOG_NAMES.values()))
@@ -57,16 +63,13 @@ NODE_FILE = re.compile(
 def hide_from_git(directory: str | os.PathLike[str]) -> None:
     """Give a data directory a .gitignore, so that git neither commits its files nor deletes them with `clean -d`.
 
-    An existing file stays. A directory that also holds the user's code gets none, because git would ignore that too.
+    An existing file stays. A new one ignores everything, or only geraft's files if the user may have others there.
     """
     with suppress(OSError):
-        if not (
-            os.path.samefile(directory, ".") or glob("*.py", root_dir=directory) or glob(".git", root_dir=directory)
-        ):
-            with open(
-                open_file(os.path.join(directory, GIT_IGNORE), os.O_WRONLY | os.O_CREAT | os.O_EXCL), "w"
-            ) as file:
-                file.write("*\n")
+        names = [name for name in os.listdir(directory) if not any(fnmatch(name, own) for own in OWN_NAMES)]
+        patterns = [f"/{own}" for own in OWN_NAMES] if names or os.path.samefile(directory, ".") else ["*"]
+        with open(open_file(os.path.join(directory, GIT_IGNORE), os.O_WRONLY | os.O_CREAT | os.O_EXCL), "w") as file:
+            print(*patterns, sep="\n", file=file)
 
 
 def check_no_node_file(path: str | os.PathLike[str]) -> None:

@@ -129,13 +129,13 @@ def run(project: Path, *arguments: str, directory: object = "") -> subprocess.Co
 
 @pytest.mark.parametrize("is_relative", [False, True])
 def test_site_keeps_its_data_after_the_move_that_the_refusal_shows(project: Path, is_relative: bool) -> None:
-    old, new = project / "data" / "n1", project.parent / "shop-data"
+    old, new = project / "my data" / "n1", project.parent / "shop-data"
     with geraft.open(old, Structures, id="n1", members={"n1": os.environ["GERAFT_LISTEN"]}) as store:
         store.counter("visits").add()
     files = {path: path.stat().st_mtime_ns for path in old.rglob("*")}
-    refused = run(project, directory="data/n1" if is_relative else old)
+    refused = run(project, directory="my data/n1" if is_relative else old)
     assert refused.returncode and files == {path: path.stat().st_mtime_ns for path in old.rglob("*")}
-    (move,) = set(re.findall(r"`(mv /.*) NEW`", refused.stderr))
+    (move,) = set(re.findall(r"`(mv '/.*) NEW`", refused.stderr))
     subprocess.run(f"{move} {new}", shell=True, check=True)
     assert run(project, directory=new).stdout == "2\n"
     wait_until_unused_process_ends(storage_in(new))
@@ -174,13 +174,18 @@ def test_git_sees_no_data_directory(tmp_path: Path) -> None:
     assert subprocess.check_output(["git", "status", "--porcelain"], cwd=tmp_path, text=True) == "?? saved\n"
 
 
-@pytest.mark.parametrize("own_file", ["script.py", ".git", ".gitignore", ""])
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+@pytest.mark.parametrize("is_current_directory", [False, True])
 def test_files_of_the_user_are_not_hidden_from_git(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_file: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_current_directory: bool
 ) -> None:
-    if own_file:
-        (tmp_path / own_file).touch()
+    (directory := tmp_path / "data").mkdir()
+    if is_current_directory:
+        monkeypatch.chdir(directory)
     else:
-        monkeypatch.chdir(tmp_path)
-    with geraft.open(tmp_path, Structures, id="n1", members={"n1": free_addresses(1)[0]}):
-        assert not any(path.read_text() for path in tmp_path.glob(".gitignore"))
+        (directory / "log.py").touch()
+    with geraft.open(directory, Structures, id="n1", members={"n1": free_addresses(1)[0]}):
+        (directory / "log.py").touch()
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    seen = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], cwd=tmp_path, text=True)
+    assert seen.split() == ["data/.gitignore", "data/log.py"]
