@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from functools import partial
 from typing import Any, overload
 
@@ -176,7 +177,7 @@ def check_site_key() -> None:
     entries = [*settings.CACHES.values(), *getattr(settings, "TASKS", {}).values()]
     backends = [settings.SESSION_ENGINE, *(entry.get("BACKEND", "") for entry in entries)]
     has_names = _site is not None or any(backend.startswith("geraft_django.") for backend in backends)
-    if has_names and isinstance(any_store(), late.Structures):
+    if (has_names or "geraft_jobs" in sys.modules) and isinstance(any_store(), late.Structures):
         opened_site().names.check()
 
 

@@ -67,13 +67,18 @@ def settings_with_names(config: Mapping[str, Any]) -> dict[str, bool]:
     }
 
 
+def check_limit_of_sessions(cache: Any) -> None:
+    """Raise ConfigError if the cache of Flask-Session is one of geraft with a limit."""
+    if getattr(cache, "_maxsize", 0) or getattr(cache, "_bytes_max", 0):
+        raise sessions_in_limited_cache(cache._name)
+
+
 def check_flask_session(config: Mapping[str, Any]) -> None:
     """Raise ConfigError if the settings name a cache for sessions that has a limit, or that the installed Flask-Session
     would ignore."""
     if config.get("SESSION_TYPE") != "cachelib" or (cache := config.get("SESSION_CACHELIB")) is None:
         return
-    if getattr(cache, "_maxsize", 0) or getattr(cache, "_bytes_max", 0):
-        raise sessions_in_limited_cache(cache._name)
+    check_limit_of_sessions(cache)
     try:
         version = metadata.version("Flask-Session")
     except metadata.PackageNotFoundError:

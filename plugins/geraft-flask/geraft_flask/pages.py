@@ -13,6 +13,7 @@ from werkzeug.wsgi import get_path_info
 
 from geraft.frameworks.site_store import node_in
 from geraft.web import readiness, status_of
+from geraft_flask.backend_checks import check_limit_of_sessions
 from geraft_flask.extension import object_of
 from geraft_flask.site_nodes import node_of
 
@@ -54,8 +55,13 @@ def ready() -> tuple[dict[str, Any], int]:
 
 
 def _readiness_of(app: Flask) -> tuple[dict[str, Any], int]:
-    status, body = readiness(partial(_node_of, app), app.logger.warning, lambda: node_of(app).check_site_key())
+    status, body = readiness(partial(_node_of, app), app.logger.warning, partial(_check_site, app))
     return body, status
+
+
+def _check_site(app: Flask) -> None:
+    check_limit_of_sessions(getattr(app.session_interface, "cache", None))  # Session(app) may follow Geraft(app)
+    node_of(app).check_site_key()
 
 
 def _node_of(app: Flask) -> Any:

@@ -4,6 +4,7 @@ database or a cache can use the node before Geraft(app) is called.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
@@ -67,7 +68,8 @@ class FlaskNode:
 
     def check_site_key(self) -> None:
         """Raise ConfigError if the cluster does not accept the site's key. Models and uploads do not depend on it."""
-        if self._names is not None or any(settings_with_names(self.config).values()):
+        has_tasks = "geraft_jobs" in sys.modules and isinstance(self.store(), Structures)
+        if has_tasks or self._names is not None or any(settings_with_names(self.config).values()):
             self.names_in(self.store()).check()
 
     def set_up(self, make: Callable[[], Any], visits: Visits | None) -> PerProcess[Any]:

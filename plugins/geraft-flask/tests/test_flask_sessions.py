@@ -10,6 +10,7 @@ pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 pytest.importorskip("flask_caching", reason="the plugin does not require it")
 pytest.importorskip("flask_session", reason="the plugin does not require it")
 
+import geraft_flask
 from flask import Flask, session
 from flask_caching import Cache
 from flask_session import Session
@@ -74,6 +75,15 @@ def test_sessions_in_the_limited_cache_of_flask_caching_are_refused(
     with_sessions(app, pages.cache if is_backend else pages)
     with pytest.raises(ConfigError, match=r"GeraftCache\('cache'\)"):
         login(app)
+
+
+@pytest.mark.parametrize(("threshold", "status"), [(0, 200), (100, 503)])
+def test_site_with_sessions_in_a_limited_cache_is_not_ready(
+    cluster: MemoryCluster[Structures], threshold: int, status: int
+) -> None:
+    app = new_site(cluster, CACHE_THRESHOLD=threshold)
+    app.register_blueprint(geraft_flask.pages)
+    assert with_sessions(app, Cache(app).cache).test_client().get("/geraft/ready").status_code == status
 
 
 def test_limited_cache_with_the_name_of_the_sessions_is_refused(cluster: MemoryCluster[Structures]) -> None:

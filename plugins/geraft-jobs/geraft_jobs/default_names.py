@@ -13,7 +13,7 @@ from geraft.frameworks.site_store import node_in
 from geraft.settings.reader import site_variables
 from geraft.sites import NAME_FINDERS
 from geraft.structures import Structures
-from geraft.web import SiteNames
+from geraft.web import SITES, SiteNames
 
 USERS = "users of default names"
 """Name of a replicated dict with these keys:
@@ -40,9 +40,12 @@ def name_for_site(store: Structures, default: str, remedy: str) -> str:
             users.setdefault(key, True)
             return f"{default}@{identity}"
         if not names.is_site and key in users:
+            known = {one for mark, one in store.dict(SITES).items() if mark.startswith(("key ", "site "))}
+            first = store.dict(SITES).get(f"name {claim}")
             raise ConfigError(
                 f"several sites of the cluster have their own {default!r}, and this process has loaded none of them:"
-                f" load the site first, or set GERAFT_SITE to its name. If this program is not a site, {remedy}"
+                f" load the site first, or set GERAFT_SITE to its identity, which is {first!r} for the first site, and"
+                f" one of {sorted(known - {first})[:10]} for the others. If this program is not a site, {remedy}"
             )
     return default
 

@@ -23,6 +23,7 @@ from geraft.common.no_ops import return_true
 from geraft.common.signatures import signature_of
 from geraft.errors import ConfigError
 from geraft.objects.plain_values import plain_scalar, plain_value
+from geraft.sites import read_setting
 from geraft.structures import Once, Queue, Structures, Worker
 from geraft.structures.base.state import SECONDS_MAX, check_seconds
 from geraft.structures.coordination.schedules import parse_schedule
@@ -327,7 +328,7 @@ def store_of_environment() -> Structures:
     """Return the store in the directory that GERAFT_DIRECTORY names. Raises ConfigError."""
     if (held := store_of_tests()) is not None:
         return cast(Structures, held)
-    directory = os.environ.get("GERAFT_DIRECTORY")
+    directory = read_setting("DIRECTORY", os.environ.get("GERAFT_DIRECTORY"))
     if not directory:
         raise ConfigError(
             "tasks have no store: set GERAFT_DIRECTORY to the directory of the node, or call geraft_jobs.use(store)"

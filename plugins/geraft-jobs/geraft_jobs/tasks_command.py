@@ -33,6 +33,7 @@ from geraft.config import Config
 from geraft.names import printable
 from geraft.node.directory_client import directory_client
 from geraft.opening import storage_in
+from geraft.sites import read_setting
 from geraft.structures import Sizes, Structures
 from geraft_jobs.overview import CELERY, DECORATOR, DJANGO, FailedTask, Overview
 from geraft_jobs.places import members_of
@@ -255,7 +256,7 @@ def _check_only_application(selected: list[FailedTask], in_use: set[tuple[str, s
 def _client(options: dict[str, Any]) -> Client:
     """Return a client for the cluster. The cluster comes from the command options or the site's settings, or else
     from GERAFT_DIRECTORY."""
-    directory = os.environ.get("GERAFT_DIRECTORY")
+    directory = read_setting("DIRECTORY", os.environ.get("GERAFT_DIRECTORY"))
     has_seeds = click.get_current_context().get_parameter_source("seeds") is not click.core.ParameterSource.DEFAULT
     if not directory or has_seeds or options["group"] or current_site() is not None:
         return client_of(options["seeds"], options["timeout_seconds"], options["group"])

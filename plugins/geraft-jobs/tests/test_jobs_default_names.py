@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -66,14 +69,13 @@ def test_sites_run_only_their_own_tasks(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_unknown_key_stops_tasks_and_then_readiness(site: Site) -> None:
+def test_unknown_key_stops_tasks_and_readiness(site: Site) -> None:
     tasks_of(site("old")[1])[1].later()
     app, store = site("new")
     store().names()
-    assert app.test_client().get("/geraft/ready").status_code == 200, "so far, the key selects no data"
+    assert app.test_client().get("/geraft/ready").status_code == 503
     with app.app_context(), pytest.raises(ConfigError, match="another SECRET_KEY"):
         tasks_of(store)[1].later()
-    assert app.test_client().get("/geraft/ready").status_code == 503
 
 
 @pytest.mark.slow
@@ -95,7 +97,7 @@ def test_script_works_with_the_only_site_and_must_name_one_of_several(monkeypatc
         return Tasks(store, **options).records.name
 
     assert [name_with(site) for site in ("", "shop", "", "blog", "shop")] == [*["tasks"] * 3, "tasks@blog", "tasks"]
-    with pytest.raises(ConfigError, match="set GERAFT_SITE"):
+    with pytest.raises(ConfigError, match=r"set GERAFT_SITE .* 'shop' for the first site, .*\['blog'\]"):
         name_with("")
     assert name_with("", name="tasks") == name_with("blog", name="tasks") == "tasks"
 
@@ -144,3 +146,11 @@ def test_application_whose_name_differs_between_processes_gets_no_second_beat(
         active_beats(store, *applications)
     assert active_beats(store, *applications, geraft_name="celery beat") == ["celery beat"]
     assert active_beats(MemoryCluster(Structures).object(), None, "__main__") == ["celery beat"]
+
+
+@pytest.mark.slow
+def test_tasks_expand_the_tilde_of_the_directory_as_a_site_does(site: Site, tmp_path: Path) -> None:
+    tasks_of(site("key")[1])[1].later()
+    variables = os.environ | {"HOME": str(tmp_path), "GERAFT_DIRECTORY": "~/n1", "GERAFT_PLUGINS_OFF": ""}
+    for arguments in ("-m", "geraft", "tasks"), ("-c", "import geraft_jobs; print(geraft_jobs.Tasks().store.names())"):
+        assert "default" in subprocess.check_output([sys.executable, *arguments], env=variables, text=True, timeout=120)

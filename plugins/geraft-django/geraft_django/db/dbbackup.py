@@ -41,7 +41,8 @@ def _refuse_fixtures(database: dict[str, Any], filename: str, **_: Any) -> None:
     if database["ENGINE"] == options.ENGINE and "json" in os.path.basename(filename).split(".")[1:]:
         raise CommandError(
             f"{filename} holds rows as JSON, so `dbrestore` would keep the rows that were added later: run `manage.py"
-            " flush --no-input`, which deletes all rows, and then `manage.py loaddata` with that file"
+            " flush --no-input`, which deletes all rows, and then `manage.py loaddata` with that file. Users and"
+            " other rows with natural keys get new ids then"
         )
 
 
