@@ -576,7 +576,7 @@ class NamespacedCluster(Cluster):
             directory,
             size,
             members={node: self.links.address(node) for node in nodes},
-            options=options,
+            options=options if certificates or secret else [*options, "--insecure"],  # a caller has no local user
             options_of=options_of,
             patched=patched,
             certificates=certificates,
