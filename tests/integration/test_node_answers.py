@@ -56,6 +56,8 @@ def test_linearizable_read_from_a_follower_sees_the_latest_answered_write(nodes:
 class Held(KeyValueApp):
     """An app that applies nothing while its gate is closed."""
 
+    reads_in_callers = False  # otherwise a read would wait for the write at the gate
+
     def __init__(self) -> None:
         super().__init__()
         self.gate = threading.Event()

@@ -105,10 +105,11 @@ def test_every_interface_accepts_the_largest_command_and_rejects_a_larger_one(no
         ]
         for door in doors:
             assert door(b"x" * COMMAND_BYTES) == b"%d" % COMMAND_BYTES
-            appended = leader.status().last_log_index
+            appended_bytes = leader.status().log_size_bytes
             with pytest.raises((CommandTooLarge, grpc.RpcError), match=str(COMMAND_BYTES)):
                 door(b"x" * (COMMAND_BYTES + 1))
-            assert leader.status().last_log_index == appended
+            # The leader also appends small entries of its own, such as checksums of replies.
+            assert leader.status().log_size_bytes - appended_bytes < COMMAND_BYTES
 
 
 @pytest.mark.slow
