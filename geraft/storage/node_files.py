@@ -55,7 +55,7 @@ SUFFIXES = "|".join(map(re.escape, STORE_SUFFIXES + TRANSIENT_SUFFIXES))
 LOGS = "|".join(map(re.escape, LOG_NAMES.values()))
 NODE_FILE = re.compile(
     rf"(?:{LOGS})(?:{SUFFIXES})?(?:/.+)?"
-    r"|snapshots/snapshot-\d+|databases/.+\.(?:pages|data)(?:-\w+)?|data\.db(?:-wal|-shm|-journal)?"
+    r"|snapshots/snapshot-\d+|databases/.+\.(?:pages|data)(?:-\w+)?|data\.db(?:-wal|-shm|-journal)?|\.gitignore"
 )
 """Paths relative to a data directory."""
 

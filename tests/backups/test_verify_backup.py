@@ -346,8 +346,7 @@ def test_damaged_database_is_a_fault(tmp_path: Path, stack: ExitStack, monkeypat
     site = Site(tmp_path, stack)
     with monkeypatch.context() as patch:
         patch.setattr(database_files, "_find_damage", lambda file: "")
-        patch.setattr(database_files, "check_decimals", lambda *arguments, **options: None)
-        database_files.import_file(site.store, file, "other")
+        database_files.import_file(site.store, file, "other", rewrite_decimals=False)
     run("backup", tmp_path / "backup", "--seeds", site.address)
     report = verify(tmp_path / "backup", *APP)
     assert [(one["name"], bool(one["damage"])) for one in report["databases"]] == [("default", False), ("other", True)]

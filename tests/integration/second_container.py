@@ -75,7 +75,7 @@ VOLUMES = "a path that is too long for a socket" * 3
 
 def main(ids: list[str]) -> None:
     Path("settings.py").write_text(SETTINGS)
-    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    os.environ.update(DJANGO_SETTINGS_MODULE="settings", HOME=os.getcwd())  # a home may contain data directories
     with Namespaces([*ids, "second"], "host") as network, network.cut([("second", "n1")]), ExitStack() as running:
 
         def container(name: str, id: str, program: str) -> list[str]:

@@ -45,21 +45,26 @@ def test_raft_app_of_the_readme_reports_its_leader_and_keeps_its_state(tmp_path:
     assert [run_python(code, tmp_path) for _ in range(2)] == ["n1 leads\nb'5'\n", "n1 leads\nb'10'\n"]
 
 
-def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(tmp_path: Path) -> None:
+def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project := tmp_path / "code").mkdir()
+    monkeypatch.setenv("GERAFT_DIRECTORY", str(tmp_path / "n1"))
+
     def run(*arguments: str) -> str:
         command = [sys.executable, *arguments]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+        done = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=120, check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
     run("-m", "django", "startproject", "shop", ".")
-    with (tmp_path / "shop" / "settings.py").open("a") as settings:
-        settings.write(readme_code("# settings.py\nimport os\n"))
+    with (project / "shop" / "settings.py").open("a") as settings:
+        settings.write(readme_code("# settings.py\nINSTALLED_APPS"))
         settings.write(f"GERAFT['MEMBERS'] = 'n1={free_addresses(1)[0]}'\n")  # 7001 may belong to a real cluster
     run("manage.py", "migrate")
     code = "print(Permission.objects.filter(codename='add_user').count())"  # the shell imports all models
     assert run("manage.py", "shell", "--verbosity", "0", "--command", code) == "1\n"
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["data", "manage.py", "shop"]  # no db.sqlite3
+    assert sorted(path.name for path in project.iterdir()) == ["manage.py", "shop"]  # no db.sqlite3
 
 
 @pytest.mark.parametrize(
@@ -73,6 +78,6 @@ def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(tmp_
 def test_sites_of_the_readme_are_parts_of_the_examples(name: str, mark: str) -> None:
     """The examples are run by tests/integration/test_example_programs.py."""
     file = ROOT / "examples" / name
-    shown = readme_code(mark).removeprefix(f"# {file.name}\n").removeprefix("import os\n")
+    shown = readme_code(mark).removeprefix(f"# {file.name}\n")
     example, part = ("\n".join(filter(None, code.splitlines())) for code in (file.read_text(), shown))
     assert len(part) > 100 and part in example

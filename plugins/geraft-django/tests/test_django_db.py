@@ -46,7 +46,7 @@ from django.http import HttpRequest, HttpResponse
 from django.test import Client, TestCase, override_settings
 from django.test.utils import CaptureQueriesContext
 from django.urls import path
-from geraft_django import opened, store
+from geraft_django import store
 from geraft_django.db import options
 
 import geraft.db
@@ -163,14 +163,6 @@ def test_migrate_waits_for_the_cluster_before_its_first_query(node: None) -> Non
 def test_connection_that_was_never_opened_is_usable() -> None:
     with database():
         assert connection.is_usable()
-
-
-def test_identity_of_a_site_has_the_name_as_in_the_settings() -> None:
-    entry = {"ENGINE": ENGINE, "NAME": "shop"}
-    with mock.patch.dict(settings.DATABASES, default=entry):
-        before = opened._program()
-        options.prepare(entry)
-        assert opened._program() == before
 
 
 def test_health_page_does_not_wait_for_a_writer(node: None) -> None:
