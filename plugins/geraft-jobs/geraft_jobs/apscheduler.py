@@ -157,7 +157,8 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
                 return regular
             # No run from before the change counts as a run of the new trigger.
             return Spacing(False, run_time, min(regular.apart_seconds, (run_time - change.made_at).total_seconds()))
-        slot, seconds = max(run_time, change.made_at), REQUESTS_APART_SECONDS
+        seconds = REQUESTS_APART_SECONDS
+        slot = run_time if (change.made_at - run_time).total_seconds() < seconds else change.made_at
         if (earlier := self._requested.get(job.id)) is not None:  # two requests of one process are two runs
             seconds = min(seconds, abs((slot - earlier).total_seconds()) / 2)
         self._requested[job.id] = slot
@@ -228,8 +229,8 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
         if isinstance(job.trigger, DateTrigger):
             return False
         store = self._store.get().with_options(consistency="linearizable", timeout_seconds=PATIENCE_SECONDS)
-        running = [store.once(self._name_of_runs(name, kind)).slots().running for kind in (False, True)]
-        return bool(sum(map(len, running)) > job.max_instances)
+        regular, requested = (store.once(self._name_of_runs(name, kind)).slots().running for kind in (False, True))
+        return bool(len({*regular, *requested}) > job.max_instances)  # two processes may hold one run, once in each
 
     def _run_coroutine(self, coroutine: Any) -> Any:
         if self._event_loop is None:

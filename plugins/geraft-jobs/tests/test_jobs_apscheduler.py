@@ -347,8 +347,11 @@ def test_request_beyond_max_instances_is_reported_as_missed(schedulers: list[Any
     assert len(ran) == 1
 
 
-def test_run_that_is_requested_in_one_process_and_regular_in_another_takes_place_once(schedulers: list[Any]) -> None:
+def test_run_that_is_requested_in_one_process_and_regular_in_another_takes_place_once(
+    schedulers: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A shared job store has the same effect."""
+    monkeypatch.setattr(jobs, "REQUESTS_APART_SECONDS", 600.0)
     moment = datetime.now(UTC)
     for one in schedulers:
         one.start(paused=True)
@@ -357,4 +360,16 @@ def test_run_that_is_requested_in_one_process_and_regular_in_another_takes_place
     for one in schedulers:
         one.resume()
     wait_until_idle(schedulers)
+    assert len(ran) == 1
+
+
+def test_run_that_another_process_holds_as_a_regular_one_counts_once_towards_max_instances(
+    cluster: MemoryCluster[Structures], schedulers: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(jobs, "REQUESTS_APART_SECONDS", 600.0)
+    schedulers[0].start(paused=True)
+    add_hourly(schedulers[0]).modify(next_run_time=(moment := datetime.now(UTC)))
+    with cluster.object().once("apscheduler prices").at(moment):
+        schedulers[0].resume()
+        wait_until_idle(schedulers[:1])
     assert len(ran) == 1
