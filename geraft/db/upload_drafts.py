@@ -40,6 +40,7 @@ class UploadDraft:
                 raise
             found = None
         self._old_id, self._replaces_any = found.id if found else "", "w" in mode
+        self._would_overwrite = found is not None and "a" not in mode
         old = None if "w" in mode else found
         self._copy = NamedTemporaryFile(delete=False)  # noqa: SIM115  # the exit of a forked child must not delete it
         try:
@@ -63,7 +64,7 @@ class UploadDraft:
             content.seek(0)
             parts = iter(partial(content.read, CHUNK_BYTES), b"")
             self._old_id = self._uploads._replace(self._name, parts, None if self._replaces_any else self._old_id)
-        self._stored_digest = digest
+        self._stored_digest, self._would_overwrite = digest, False
 
     def close(self, *, discard: bool) -> None:
         """Store the content unless `discard` is set, and delete the local file."""
@@ -83,13 +84,25 @@ class UploadDraft:
         """
         if self not in _unclosed:  # in a forked child
             return
-        if not self.file.closed:
-            self.file.flush()
-        has_changes = self._digest() != self._stored_digest
+        has_changes = self._has_changes()
         _dropped.append(self)
         if has_changes:
-            message = f"{self._name!r} was never closed, and is stored late: use `with storage.open(...) as file`"
+            effect = "keeps its old content" if self._would_overwrite else "is stored late"
+            message = f"{self._name!r} was never closed, and {effect}: use `with storage.open(...) as file`"
             warnings.warn(message, RuntimeWarning, stacklevel=3)  # the code that has dropped the file
+
+    def _close_late(self) -> None:
+        """Store an abandoned draft if that destroys no content. Its writer may have failed halfway."""
+        self._replaces_any = False  # the program may have written or deleted the file since
+        is_given_up = (self._would_overwrite or self.is_in_block()) and self._has_changes()
+        self.close(discard=is_given_up)
+        if is_given_up:
+            log.error("the file %r was never closed, so it is unchanged", self._name)
+
+    def _has_changes(self) -> bool:
+        if not self.file.closed:
+            self.file.flush()
+        return self._digest() != self._stored_digest
 
     def _digest(self) -> bytes:
         with open(self._copy.name, "rb") as content:
@@ -97,16 +110,14 @@ class UploadDraft:
 
 
 def store_dropped(**_: Any) -> None:
-    """Store the drafts that were dropped without a close, as a disk would, unless the upload has changed since.
-    Logs the errors."""
+    """Store the drafts that were dropped without a close, unless they would overwrite content. Logs the errors."""
     while _dropped:
         try:
             draft = _dropped.popleft()
         except IndexError:  # another thread was faster
             return
         try:
-            draft._replaces_any = False  # the program may have written or deleted the file since
-            draft.close(discard=draft.is_in_block())
+            draft._close_late()
         except Exception:
             log.exception("the file %r was never closed, and could not be stored", draft._name)
 

@@ -171,8 +171,9 @@ class StoredFile(files.File):  # type: ignore[misc]
     """A file of a GeraftStorage. In a mode that writes, it works on a temporary copy, which is stored as a whole.
 
     In a `with` block, the end of the block stores the copy, and an exception discards it. Outside a `with` block,
-    `flush` and `close` store it. A file that is never closed causes a RuntimeWarning, and is stored at the process's
-    next use of a storage, at the end of the request, or at the exit, unless another writer has changed the file.
+    `flush` and `close` store it. A file that is never closed causes a RuntimeWarning. If it is new or was only
+    appended to, it is stored at the process's next use of a storage, at the end of the request, or at the exit. It
+    never overwrites content, because its writer may have failed. An error is logged instead.
 
     Only the mode "w" replaces the changes of another writer. In the other modes, storing raises
     geraft.db.TransactionAborted if the file has changed since it was opened, and FileExistsError if another writer has

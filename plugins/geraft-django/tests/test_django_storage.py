@@ -249,12 +249,15 @@ def test_file_of_a_model_is_stored_at_a_normal_end(storage: Any, end: BaseExcept
     assert content_of(storage, "a") == content
 
 
-@pytest.mark.parametrize(("mode", "content"), [("w", b"new"), ("a", b"old!new"), ("r+", b"new!")])
-def test_file_that_is_never_closed_is_stored_before_the_next_use(storage: Any, mode: str, content: bytes) -> None:
+@pytest.mark.parametrize(("mode", "content"), [("w", b"old!"), ("a", b"old!new"), ("r+", b"old!")])
+def test_file_that_is_never_closed_is_stored_unless_it_overwrites_content(
+    storage: Any, caplog: pytest.LogCaptureFixture, mode: str, content: bytes
+) -> None:
     storage.save("a", ContentFile("old!"))
     with pytest.warns(RuntimeWarning, match="'a' was never closed"):
         storage.open("a", mode).write("new")
     assert content_of(storage, "a") == content
+    assert ("'a' was never closed, so it is unchanged" in caplog.text) == (mode != "a")
 
 
 @pytest.mark.filterwarnings("ignore:.*never closed")
