@@ -34,7 +34,10 @@ IDS = ("n1", "n2", "n3")
 def stores(tmp_path: Path) -> Iterator[dict[str, Structures]]:
     members = dict(zip(IDS, free_addresses(3), strict=True))
     opened = {id: geraft.open(tmp_path / id, Structures, id=id, members=members) for id in IDS}
-    yield {id: store.with_options(timeout_seconds=30.0) for id, store in opened.items()}
+    patient = {id: store.with_options(timeout_seconds=30.0) for id, store in opened.items()}
+    for store in patient.values():
+        store.names()  # a node that joins knows no members until it has entries
+    yield patient
     for store in opened.values():
         store.node.stop()
 
