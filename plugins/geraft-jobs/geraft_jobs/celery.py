@@ -11,6 +11,7 @@ over.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import datetime
 from functools import cached_property
 from typing import Any
@@ -19,6 +20,7 @@ from celery.beat import ScheduleEntry, Scheduler
 from celery.utils.log import get_logger
 from kombu.transport import TRANSPORT_ALIASES
 
+from geraft.common.no_ops import do_nothing
 from geraft.errors import ConfigError, Conflict, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Election
 from geraft.threads.forked_greenlets import daemon_thread
@@ -73,6 +75,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
             raise ConfigError('set geraft_store in the settings of Celery, as in geraft_store = "mysite.cluster:store"')
         self._store = store_of(self._given)
         self._lease_seconds = float(app.conf.get("geraft_lease_seconds") or LEASE_SECONDS)
+        self._check_site: Callable[[], None] = do_nothing
         self._held: Election | None = None
         """The election that this beat has won; None while another beat may be active."""
         self._known: dict[str, Runs] | None = None
@@ -85,7 +88,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         if given := self.app.conf.get("geraft_name"):
             return str(given)
         store = self._store.get()
-        of_site = name_for_site(store, NAME, "set geraft_name in the settings of Celery")
+        of_site, self._check_site = name_for_site(store, NAME, "set geraft_name in the settings of Celery")
         return name_for_application(store, of_site, self.app.main)
 
     @property
@@ -96,6 +99,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         """Send a due task if this beat is the active one. Returns the seconds until the next call."""
         try:
             if self._is_active() or self._take_over():
+                self._check_site()
                 if self._known is None:
                     self._known = self._read_runs()
                 seconds: float = super().tick(*args, **kwargs)

@@ -6,8 +6,10 @@ The first one that asks gets the default name unchanged, because releases up to 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from functools import partial
 
-from geraft.calls.request_writes import housekeeping
+from geraft.common.no_ops import do_nothing
 from geraft.errors import ConfigError
 from geraft.frameworks.site_store import node_in
 from geraft.settings.reader import site_variables
@@ -16,38 +18,37 @@ from geraft.structures import Structures
 from geraft.web import SITES, SiteNames
 
 USERS = "users of default names"
-"""Name of a replicated dict with these keys:
-
-    several sites NAME    True if a second site has asked for this default name
-    application NAME      the name of the Celery application whose beat uses NAME; "" if it has no name
-"""
+"""Name of a replicated dict. Its key "application NAME" has the name of the Celery application whose beat uses NAME,
+or "" if that application has no name."""
 
 
-def name_for_site(store: Structures, default: str, remedy: str) -> str:
+def name_for_site(store: Structures, default: str, remedy: str) -> tuple[str, Callable[[], None]]:
     """Return the default name for the first site of the cluster that asks, and DEFAULT@IDENTITY for the others.
 
-    A process without a site gets the default name too, so it works with the first site. If several sites have asked,
-    ConfigError is raised instead. Also raises the errors of SiteNames.own.
+    A process without a site gets the default name too, or ConfigError if that name belongs to one of several sites. The
+    second result repeats this check, for workers and beats, which may start before their site has used the cluster.
+    Also raises the errors of SiteNames.own.
 
     remedy: the advice in that error for a program that is not a site.
     """
     claim = f"{default}:site"  # `own` must not confuse it with a cache of the same name
     names = _site_names(store)
+    check = do_nothing if names.is_site else partial(_refuse_several_sites, store, claim, remedy)
+    check()
     identity = names.own(claim, lasting=True).removeprefix(claim).removeprefix(" ")
-    with housekeeping():
-        users, key = store.dict(USERS), f"several sites {default}"
-        if identity:
-            users.setdefault(key, True)
-            return f"{default}@{identity}"
-        if not names.is_site and key in users:
-            known = {one for mark, one in store.dict(SITES).items() if mark.startswith(("key ", "site "))}
-            first = store.dict(SITES).get(f"name {claim}")
-            raise ConfigError(
-                f"several sites of the cluster have their own {default!r}, and this process has loaded none of them:"
-                f" load the site first, or set GERAFT_SITE to its identity, which is {first!r} for the first site, and"
-                f" one of {sorted(known - {first})[:10]} for the others. If this program is not a site, {remedy}"
-            )
-    return default
+    return f"{default}@{identity}" if identity else default, check
+
+
+def _refuse_several_sites(store: Structures, claim: str, remedy: str) -> None:
+    records = store.dict(SITES).copy()
+    first = records.get(f"name {claim}")
+    known = {records.get(f"before {one}", one) for mark, one in records.items() if mark.startswith(("key ", "site "))}
+    if first and (others := sorted(known - {first})):
+        raise ConfigError(
+            "the cluster has several sites, and this process has loaded none of them: load the site first, or set"
+            f" GERAFT_SITE to its identity, which is {first!r} for the site that has the default name, and one of"
+            f" {others[:10]} for the others. If this program is not a site, {remedy}"
+        )
 
 
 def name_for_application(store: Structures, name: str, application: str | None) -> str:

@@ -10,7 +10,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple, Protocol
 
-from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown, Rejected
+from geraft.errors import ConfigError, LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown, Rejected
 from geraft.names import printable
 from geraft.objects.plain_values import plain_value
 from geraft.objects.values import pack, unpack
@@ -161,6 +161,7 @@ class TaskWorker(Worker[Any]):
         take_turns: bool,
         context: TaskContext,
         time_limit_seconds: float | None,
+        check_site: Callable[[], None],
     ) -> None:
         handles = {name: records.queue(name) for name in queues}
         super().__init__(handles.values(), self._run_call, threads=threads, take_turns=take_turns)
@@ -170,6 +171,8 @@ class TaskWorker(Worker[Any]):
         self._context = context
         self._time_limit_seconds = time_limit_seconds
         self._unknown = UnknownTasks()
+        self._check_site = check_site
+        self._refusal: ConfigError | None = None
 
     def run(self, *, until_empty: bool = False) -> None:
         """Run tasks as Worker.run does. Without until_empty, also queue the scheduled tasks of this worker's queues."""
@@ -191,11 +194,23 @@ class TaskWorker(Worker[Any]):
         deadline = monotonic() + SCHEDULE_END_SECONDS
         for thread in threads.values():
             thread.join(max(deadline - monotonic(), 0))
+        if self._refusal is not None:
+            raise self._refusal
+
+    def _stop_if_site_is_unclear(self) -> None:
+        """Stop the worker, and raise ConfigError, if its queues may be those of another site."""
+        try:
+            self._check_site()
+        except ConfigError as error:
+            self._refusal = error
+            self.stop()
+            raise
 
     def _follow_schedule(self, task: Runnable, once: Once, ended: threading.Event) -> None:
         while not ended.is_set():
             try:
                 for slot in once:  # an exception leaves the slot unfinished, and any worker repeats it
+                    self._stop_if_site_is_unclear()
                     self._records.add_for_slot(task.queue, new_call(task.name, (), {}), slot.time.timestamp())
             except Exception as error:
                 log.error("the schedule of task %s failed: %s", printable(task.name), printable(repr(error)))
@@ -209,8 +224,9 @@ class TaskWorker(Worker[Any]):
             refuse(message)
             return
         try:
+            self._stop_if_site_is_unclear()
             reason = records.reason_to_skip(call["id"])
-        except NothingHappened, OutcomeUnknown:
+        except NothingHappened, OutcomeUnknown, ConfigError:
             release(message)  # after the outage another worker may hold it
             return
         if reason:

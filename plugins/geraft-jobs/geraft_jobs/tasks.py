@@ -19,7 +19,7 @@ from datetime import timedelta, tzinfo
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overload
 
-from geraft.common.no_ops import return_true
+from geraft.common.no_ops import do_nothing, return_true
 from geraft.common.signatures import signature_of
 from geraft.errors import ConfigError
 from geraft.objects.plain_values import plain_scalar, plain_value
@@ -154,6 +154,7 @@ class Tasks:
         """The object that runs tasks in the caller during a `with immediately()` block; None outside such a block."""
         self._keeps_results = bool(result_seconds)
         self._name = name
+        self._check_site: Callable[[], None] = do_nothing
         self._settings = result_seconds, lease_seconds, failed_max
         self.use(store)
 
@@ -165,7 +166,8 @@ class Tasks:
     def _find_records(self) -> Records:
         store, name = self._store.get(), self._name
         if name is None:
-            name = name_for_site(store, NAME, 'give its tasks a name, as in geraft_jobs.Tasks(store, name="shop")')
+            remedy = 'give its tasks a name, as in geraft_jobs.Tasks(store, name="shop")'
+            name, self._check_site = name_for_site(store, NAME, remedy)
         return Records(store, name, *self._settings)
 
     @property
@@ -284,6 +286,7 @@ class Tasks:
             take_turns=not named if take_turns is None else take_turns,
             context=context,
             time_limit_seconds=limit_seconds,
+            check_site=self._check_site,
         )
 
     @contextmanager

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +23,12 @@ from geraft_jobs import Tasks
 from geraft_jobs.celery import GeraftScheduler
 from geraft_jobs.overview import Overview
 
+import geraft
 from geraft.errors import ConfigError, NoLeader
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 from geraft.testing.memory import MemoryCluster
+from geraft.web import SITES, SiteNames
 
 Site = Callable[..., tuple[Flask, Callable[[], Structures]]]
 
@@ -97,9 +100,54 @@ def test_script_works_with_the_only_site_and_must_name_one_of_several(monkeypatc
         return Tasks(store, **options).records.name
 
     assert [name_with(site) for site in ("", "shop", "", "blog", "shop")] == [*["tasks"] * 3, "tasks@blog", "tasks"]
-    with pytest.raises(ConfigError, match=r"set GERAFT_SITE .* 'shop' for the first site, .*\['blog'\]"):
+    with pytest.raises(ConfigError, match=r"set GERAFT_SITE .* 'shop' for the site that .*\['blog'\]"):
         name_with("")
     assert name_with("", name="tasks") == name_with("blog", name="tasks") == "tasks"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_scheduled", [False, True])
+def test_worker_without_a_site_stops_when_a_second_site_appears(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_scheduled: bool
+) -> None:
+    store = geraft.open(tmp_path / "n1", Structures, id="n1", members={"n1": free_addresses(1)[0]})
+    request.addfinalizer(store.node.stop)
+    with monkeypatch.context() as patch:
+        patch.setenv("GERAFT_SITE", "shop")
+        of_shop, delete = tasks_of(store, "shop")
+        run = delete.later(delay_seconds=1e6 if is_scheduled else 0)
+    of_blog, _ = tasks_of(store, "blog")
+    if is_scheduled:
+        of_blog.task(name="delete", schedule=1)(lambda: "blog")
+    worker = of_blog.worker()
+    SiteNames(store, [], "blog").check()
+    with pytest.raises(ConfigError, match="set GERAFT_SITE"):
+        worker.run(until_empty=not is_scheduled)
+    assert (run.status, len(store.dict("tasks:pending-runs"))) == ("pending", 1)
+    if not is_scheduled:
+        monkeypatch.setenv("GERAFT_SITE", "shop")
+        of_shop.worker().run(until_empty=True)
+        assert run.get(timeout_seconds=60) == "shop"
+
+
+def test_script_needs_no_site_unless_one_of_several_has_the_tasks() -> None:
+    store = MemoryCluster(Structures).object()
+    store.dict(SITES).update({"key 1": "1", "key 2": "2"})
+    assert Tasks(store).records.name == "tasks"
+    store.dict(SITES).update({"name tasks:site": "1", "before 2": "1"})  # one site whose key has changed
+    assert Tasks(store).records.name == "tasks"
+
+
+def test_beat_without_a_site_stops_when_a_second_site_appears() -> None:
+    store = MemoryCluster(Structures).object()
+    SiteNames(store, [], "shop").own("celery beat:site", lasting=True)
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.update(geraft_store=store, geraft_lease_seconds=3600)
+    with closing(GeraftScheduler(app)) as beat:
+        beat.tick()
+        SiteNames(store, [], "blog").check()
+        with pytest.raises(ConfigError, match="set GERAFT_SITE"):
+            beat.tick()
 
 
 def test_worker_that_starts_during_an_outage_waits(monkeypatch: pytest.MonkeyPatch) -> None:
