@@ -6,6 +6,7 @@ import atexit
 import os
 import sys
 import time
+import traceback
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from geraft.web import Visits
 
 TEST_COMMANDS = ("test", "testserver")
+RUNNER_MODULES = ("_pytest.config", "_pytest.main", "unittest.loader", "unittest.suite")
+TESTED_DIRECTORY = "_GERAFT_TESTED_DIRECTORY"
+"""The variable by which tests keep the processes that they start from the site's data directory."""
 
 _is_loaded_for_tests = False
 
@@ -31,15 +35,30 @@ def note_loader(command: str) -> None:
     command: the management command for which Django loads the apps, or "".
     """
     global _is_loaded_for_tests
-    # A real worker inherits the variable from a test that starts it, or imports the module with the site's tests.
-    is_pytest = "PYTEST_VERSION" in os.environ and "pytest_django" in sys.modules
-    _is_loaded_for_tests = is_pytest or command in TEST_COMMANDS
+    # The callers decide, because a real worker may import a runner, and inherits the variables of one that starts it.
+    callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())}
+    if command in TEST_COMMANDS or not callers.isdisjoint(RUNNER_MODULES):
+        _is_loaded_for_tests = True
+        for site in conf.loaded_sites():
+            if site.directory and not conf.has_real_cluster_in_tests():
+                os.environ[TESTED_DIRECTORY] = os.path.realpath(site.directory)
 
 
 def is_cluster_in_memory() -> bool:
     """Return whether tests are running that have not asked for the real cluster. Each use of the store calls this."""
-    is_testing = _is_loaded_for_tests or ("django.test.utils" in sys.modules and _has_runner_started())
+    is_testing = _is_loaded_for_tests or ("unittest" in sys.modules and (_has_runner_started() or _is_test_script()))
     return is_testing and not conf.has_real_cluster_in_tests()
+
+
+def _is_test_script() -> bool:
+    """Return whether the main script has loaded the site itself, and runs unittest. A view may run unittest too."""
+    if not getattr(sys.modules.get("unittest.signals"), "_results", None):
+        return False
+    unittest = sys.modules["unittest"]
+    return any(
+        one is unittest or (type(one) is type and issubclass(one, unittest.TestCase))
+        for one in list(vars(sys.modules["__main__"]).values())
+    )
 
 
 def _has_runner_started() -> bool:
@@ -49,7 +68,7 @@ def _has_runner_started() -> bool:
         return False
     if getattr(runner, "_worker_id", 0):
         return True  # a worker of `test --parallel` loads the apps first, and in Django 5.2 may set no environment up
-    return hasattr(getattr(sys.modules["django.test.utils"], "_TestState", None), "saved_data")
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 def open_in_memory(visits: Visits) -> Any:
@@ -69,8 +88,9 @@ def open_in_memory(visits: Visits) -> Any:
 
 
 def refuse_site_directory(directory: str) -> None:
-    """Raise ConfigError if a test is about to reach the site's real node by its directory."""
-    if is_cluster_in_memory() and conf.is_site_directory(directory):
+    """Raise ConfigError if a test, or a process that it has started, is about to reach the site's real node."""
+    is_tested = os.environ.get(TESTED_DIRECTORY) == os.path.realpath(directory) or is_cluster_in_memory()
+    if is_tested and conf.is_site_directory(directory) and not conf.has_real_cluster_in_tests():
         raise ConfigError(
             f"tests must not use the site's real node in {directory}: if they need a node, set"
             ' GERAFT["REAL_CLUSTER_IN_TESTS"] = True, with a DIRECTORY for tests'

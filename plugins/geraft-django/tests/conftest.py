@@ -27,11 +27,12 @@ SETTINGS: dict[str, Any] = {
 
 try:
     import django
-    import geraft_django  # noqa: F401
     from django.conf import settings
+    from geraft_django import during_tests
 except ImportError:  # each test file reports that it is skipped
     pass
 else:
+    during_tests.RUNNER_MODULES = ()  # these tests share their process with others, and most need real nodes
     if not settings.configured:
         settings.configure(**SETTINGS)
         django.setup()

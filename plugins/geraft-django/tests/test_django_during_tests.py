@@ -123,6 +123,27 @@ from geraft_django import store
 sizes = [len(store().cache("django cache sessions")), len(store().dict("tasks:pending-runs"))]
 print(cache.get("price"), default_storage.exists("a"), *sizes)
 """
+PRICES = """
+from unittest import TestCase, main
+from django.core.cache import cache
+
+class Prices(TestCase):
+    def test_price(self):
+        cache.set("price", 1)
+"""
+STARTING = """
+import os, subprocess, sys
+from django.test import SimpleTestCase
+
+class Tests(SimpleTestCase):
+    def test_process(self):
+        command = [sys.executable, "-c", "import django; django.setup()"]  # the app uses the store
+        done = subprocess.run(command, capture_output=True, text=True)
+        self.assertEqual(done.returncode == 0, "REAL" in os.environ, done.stderr)
+        self.assertEqual("REAL_CLUSTER_IN_TESTS" in done.stderr, "REAL" not in os.environ, done.stderr)
+        if "REAL" not in os.environ:
+            subprocess.run(command, env=os.environ | {"GERAFT_DIRECTORY": os.environ["OTHER"]}, check=True)
+"""
 MACHINE = """
 import geraft
 from django.test import SimpleTestCase
@@ -177,10 +198,37 @@ def test_tests_need_no_directory(python: Python) -> None:
 
 
 @pytest.mark.slow
-def test_tests_of_pytest_django_start_no_node(python: Python, tmp_path: Path) -> None:
-    (tmp_path / "code" / "pytest_django.py").write_text("import django; django.setup()")  # as the plugin does
-    python("-m", "pytest", "-p", "pytest_django", "shop.py", PYTEST_VERSION="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+@pytest.mark.parametrize("runner", ["pytest -p loader shop.py", "pytest -p xdist -n1 loading.py", "unittest loading"])
+def test_tests_of_other_runners_start_no_node(python: Python, tmp_path: Path, runner: str) -> None:
+    (tmp_path / "code" / "loader.py").write_text("import django; django.setup()")  # a plugin, like pytest-django
+    (tmp_path / "code" / "loading.py").write_text("import loader; from shop import Plain, Second, Refused")
+    python("-m", *runner.split(), PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
     assert os.listdir(tmp_path / "n1") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "stored"),
+    [
+        ("import unittest; unittest.main('prices')", "None"),
+        ("from prices import Prices, main; main()", "None"),
+        ("import prices; prices.main(prices, exit=False)", "1"),
+    ],
+    ids=["imports unittest", "has tests", "is no test script"],
+)
+def test_script_that_runs_unittest_is_a_test(python: Python, tmp_path: Path, script: str, stored: str) -> None:
+    (tmp_path / "code" / "prices.py").write_text(PRICES)
+    python("-c", f"import django; django.setup(); {script}")
+    assert python("-m", "django", "shell", "--command", REPORT).splitlines()[-1].split()[0] == stored
+
+
+@pytest.mark.slow
+def test_process_of_a_test_is_refused_only_the_directory_of_the_site(python: Python, tmp_path: Path) -> None:
+    (tmp_path / "code" / "starting.py").write_text(STARTING)
+    python("-m", "django", "test", "starting", OTHER=str(tmp_path / "other"))
+    assert os.listdir(tmp_path / "n1") == []
+    python("-m", "django", "test", "starting", REAL="1", OTHER=str(tmp_path / "other"))
+    assert os.listdir(tmp_path / "n1") != []
 
 
 @pytest.mark.slow
@@ -201,13 +249,12 @@ def test_real_cluster_gets_the_data_of_tests_that_ask_for_it(python: Python) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("modules", "variables"),
-    [("pytest, django.test.runner", {}), ("pytest, pytest_django", {"PYTEST_VERSION": ""})],
+    [("pytest, django.test.runner", {}), ("pytest, unittest", {"PYTEST_VERSION": ""})],
     ids=["started by a test", "imports the tests"],
 )
 def test_worker_is_not_taken_for_a_test(
     python: Python, tmp_path: Path, modules: str, variables: dict[str, str]
 ) -> None:
-    (tmp_path / "code" / "pytest_django.py").touch()
     python("-c", f"import {modules}, django; django.setup()", "test", **variables)
     assert os.listdir(tmp_path / "n1") != []
 
