@@ -40,7 +40,8 @@ class UploadDraft:
                 raise
             found = None
         self._old_id, self._replaces_any = found.id if found else "", "w" in mode
-        self._would_overwrite = found is not None and "a" not in mode
+        self.overwrites = found is not None and found.size > 0 and "a" not in mode
+        """Whether the draft replaces content. Only a `with` block may store it, as the writer may fail halfway."""
         old = None if "w" in mode else found
         self._copy = NamedTemporaryFile(delete=False)  # noqa: SIM115  # the exit of a forked child must not delete it
         try:
@@ -64,7 +65,7 @@ class UploadDraft:
             content.seek(0)
             parts = iter(partial(content.read, CHUNK_BYTES), b"")
             self._old_id = self._uploads._replace(self._name, parts, None if self._replaces_any else self._old_id)
-        self._stored_digest, self._would_overwrite = digest, False
+        self._stored_digest = digest
 
     def close(self, *, discard: bool) -> None:
         """Store the content unless `discard` is set, and delete the local file."""
@@ -87,14 +88,14 @@ class UploadDraft:
         has_changes = self._has_changes()
         _dropped.append(self)
         if has_changes:
-            effect = "keeps its old content" if self._would_overwrite else "is stored late"
+            effect = "keeps its old content" if self.overwrites else "is stored late"
             message = f"{self._name!r} was never closed, and {effect}: use `with storage.open(...) as file`"
             warnings.warn(message, RuntimeWarning, stacklevel=3)  # the code that has dropped the file
 
     def _close_late(self) -> None:
         """Store an abandoned draft if that destroys no content. Its writer may have failed halfway."""
         self._replaces_any = False  # the program may have written or deleted the file since
-        is_given_up = (self._would_overwrite or self.is_in_block()) and self._has_changes()
+        is_given_up = (self.overwrites or self.is_in_block()) and self._has_changes()
         self.close(discard=is_given_up)
         if is_given_up:
             log.error("the file %r was never closed, so it is unchanged", self._name)

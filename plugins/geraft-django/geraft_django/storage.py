@@ -170,24 +170,43 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 class StoredFile(files.File):  # type: ignore[misc]
     """A file of a GeraftStorage. In a mode that writes, it works on a temporary copy, which is stored as a whole.
 
-    In a `with` block, the end of the block stores the copy, and an exception discards it. Outside a `with` block,
-    `flush` and `close` store it. A file that is never closed causes a RuntimeWarning. If it is new or was only
-    appended to, it is stored at the process's next use of a storage, at the end of the request, or at the exit. It
-    never overwrites content, because its writer may have failed. An error is logged instead.
+    In a `with` block, the end of the block stores the copy, and an exception discards it. Existing content is
+    overwritten only in such a block: outside it, any use of that file in the modes "w" and "r+" raises FileExistsError.
+
+    A new or empty file, and an append, need no block. Then `flush` and `close` store the copy. If such a file is never
+    closed, it causes a RuntimeWarning, and is stored at the process's next use of a storage, at the end of the request,
+    or at the exit.
 
     Only the mode "w" replaces the changes of another writer. In the other modes, storing raises
     geraft.db.TransactionAborted if the file has changed since it was opened, and FileExistsError if another writer has
     created it.
 
-    Storing also raises if the file is too large or has an invalid name. A wrapper such as io.TextIOWrapper closes the
-    file also after an exception, so outside the file's own `with` block it can store a half-written file.
+    Storing also raises if the file is too large or has an invalid name.
     """
 
     def __init__(self, storage: GeraftStorage, name: str, mode: str) -> None:
         self._storage, self.name, self.mode = storage, name, mode
-        self.file: Any = None
+        self._file: Any = None
         self._draft: UploadDraft | None = None
         self._is_in_block = False
+
+    @property
+    def file(self) -> Any:
+        """The local file, to which the methods of the base class pass their calls."""
+        self._check_block()
+        return self._file
+
+    @property
+    def closed(self) -> bool:
+        return self._file is None or self._file.closed
+
+    def _check_block(self) -> None:
+        if self._draft is not None and self._draft.overwrites and not self._is_in_block:
+            raise FileExistsError(
+                f"{self.name!r} has content, which is overwritten only within the file's own `with` block, so that a"
+                f" failure can't leave half a file: write `with storage.open(name, {self.mode!r}) as file:`, and create"
+                " any wrapper inside that block"
+            )
 
     def open(self, mode: str | None = None, **options: Any) -> files.File:
         """Open the file again if it is closed, and otherwise go to its start. Raises FileNotFoundError."""
@@ -198,10 +217,10 @@ class StoredFile(files.File):  # type: ignore[misc]
         self.mode = mode = mode or self.mode
         if set(mode) <= set("rbt"):
             reader = io.BufferedReader(Upload(self._storage.uploads, self.name), CHUNK_BYTES)
-            self.file = reader if "b" in mode else io.TextIOWrapper(reader, **options)
+            self._file = reader if "b" in mode else io.TextIOWrapper(reader, **options)
             return self
         self._draft = draft = UploadDraft(self._storage.uploads, self.name, mode, **options)
-        self.file, self._on_drop = draft.file, weakref.finalize(self, draft.drop)
+        self._file, self._on_drop = draft.file, weakref.finalize(self, draft.drop)
         draft.is_in_block = partial(_is_in_block, weakref.ref(self))
         self._on_drop.atexit = False  # geraft stores the file before it stops the node
         return self
@@ -226,14 +245,16 @@ class StoredFile(files.File):  # type: ignore[misc]
         the end of that block stores or discards the content.
         """
         if self._is_in_block and not discard and sys.exception() is not None:
-            self.file.close()
-        else:
-            self._close(discard=discard)
+            self._file.close()
+            return
+        if not discard:
+            self._check_block()
+        self._close(discard=discard)
 
     def _close(self, *, discard: bool) -> None:
         draft, self._draft = self._draft, None
         if draft is None:  # the file was only read, or is closed already
-            self.file.close()
+            self._file.close()
         else:
             self._on_drop.detach()
             draft.close(discard=discard)
@@ -244,7 +265,7 @@ class StoredFile(files.File):  # type: ignore[misc]
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._is_in_block = False
-        self.close(discard=kind is not None)
+        self._close(discard=kind is not None)
 
     def _keep_old_content(self, error: BaseException) -> None:
         """Discard the written content if it would replace a file."""
@@ -270,6 +291,7 @@ def _exit_field_file(self: FieldFile, kind: object, error: BaseException | None,
         file._is_in_block = False
         if error is not None and not _is_normal_end(error):
             file._keep_old_content(error)
+        file._close(discard=False)
     return _exit_of_django(self, kind, error, traceback)
 
 

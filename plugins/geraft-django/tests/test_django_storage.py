@@ -14,6 +14,8 @@ import warnings
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime
+from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -188,7 +190,7 @@ def test_file_that_is_closed_during_an_exception_is_stored(storage: Any, wrapper
         "model": lambda: file_of_a_model(storage).open("w"),
         "text": lambda: io.TextIOWrapper(storage.open("a", "wb")),
     }
-    storage.save("a", ContentFile("old"))
+    storage.save("a", ContentFile(""))
     with pytest.raises(KeyError), closing(openers[wrapper]()) as file:
         file.write("new")
         raise KeyError
@@ -249,15 +251,30 @@ def test_file_of_a_model_is_stored_at_a_normal_end(storage: Any, end: BaseExcept
     assert content_of(storage, "a") == content
 
 
-@pytest.mark.parametrize(("mode", "content"), [("w", b"old!"), ("a", b"old!new"), ("r+", b"old!")])
-def test_file_that_is_never_closed_is_stored_unless_it_overwrites_content(
-    storage: Any, caplog: pytest.LogCaptureFixture, mode: str, content: bytes
-) -> None:
-    storage.save("a", ContentFile("old!"))
+@pytest.mark.parametrize(("mode", "old"), [("w", ""), ("a", "old"), ("r+", "")])
+def test_file_that_is_never_closed_is_stored(storage: Any, mode: str, old: str) -> None:
+    storage.save("a", ContentFile(old))
     with pytest.warns(RuntimeWarning, match="'a' was never closed"):
         storage.open("a", mode).write("new")
-    assert content_of(storage, "a") == content
-    assert ("'a' was never closed, so it is unchanged" in caplog.text) == (mode != "a")
+    assert content_of(storage, "a").decode() == f"{old}new"
+
+
+@pytest.mark.filterwarnings("ignore:.*never closed")
+@pytest.mark.parametrize("is_of_model", [False, True])
+@pytest.mark.parametrize("mode", ["wb", "r+b"])
+def test_content_is_overwritten_only_in_the_block_of_the_file(storage: Any, mode: str, is_of_model: bool) -> None:
+    def opened() -> Any:
+        return file_of_a_model(storage).open(mode) if is_of_model else storage.open("a", mode)
+
+    storage.save("a", ContentFile("old"))
+    methods = [methodcaller("write", b"new"), *map(methodcaller, ("truncate", "fileno", "flush", "close"))]
+    for use in [*methods, io.TextIOWrapper, partial(gzip.open, mode="wb")]:
+        with pytest.raises(FileExistsError, match="own `with` block"):
+            use(opened())
+        assert content_of(storage, "a") == b"old"
+    with opened() as file, gzip.open(file, "wb") as packed:
+        packed.write(b"new")
+    assert gzip.decompress(content_of(storage, "a")) == b"new"
 
 
 @pytest.mark.filterwarnings("ignore:.*never closed")
@@ -274,7 +291,7 @@ def test_file_that_its_wrapper_leaves_open_is_stored_at_the_end_of_the_request(s
 @pytest.mark.parametrize(("exists", "is_deleted"), [(False, False), (True, False), (True, True)])
 def test_file_that_is_stored_late_undoes_no_newer_change(storage: Any, exists: bool, is_deleted: bool) -> None:
     if exists:
-        storage.save("a", ContentFile("old"))
+        storage.save("a", ContentFile(""))
     abandoned = storage.open("a", "w")
     abandoned.write("half")
     storage.delete("a") if is_deleted else storage.write("a", ContentFile("new"), overwrite=True)
