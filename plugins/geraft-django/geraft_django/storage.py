@@ -191,8 +191,7 @@ class StoredFile(files.File):  # type: ignore[misc]
         self._is_in_block = False
 
     @property
-    def file(self) -> Any:
-        """The local file, to which the methods of the base class pass their calls."""
+    def file(self) -> Any:  # the methods of the base class pass their calls to it
         self._check_block()
         return self._file
 
