@@ -25,7 +25,7 @@ or "" if that application has no name."""
 def name_for_site(store: Structures, default: str, remedy: str) -> tuple[str, Callable[[], None]]:
     """Return the default name for the first site of the cluster that asks, and DEFAULT@IDENTITY for the others.
 
-    A process without a site gets the default name too, or ConfigError if that name belongs to one of several sites. The
+    A process without a site gets the default name too, or ConfigError if the cluster has several sites. The
     second result repeats this check, for workers and beats, which may start before their site has used the cluster.
     Also raises the errors of SiteNames.own.
 
@@ -41,13 +41,12 @@ def name_for_site(store: Structures, default: str, remedy: str) -> tuple[str, Ca
 
 def _refuse_several_sites(store: Structures, claim: str, remedy: str) -> None:
     records = store.dict(SITES).copy()
-    first = records.get(f"name {claim}")
     known = {records.get(f"before {one}", one) for mark, one in records.items() if mark.startswith(("key ", "site "))}
-    if first and (others := sorted(known - {first})):
+    if len(known) > 1:
+        owner = f" The default name belongs to {first!r}." if (first := records.get(f"name {claim}")) else ""
         raise ConfigError(
             "the cluster has several sites, and this process has loaded none of them: load the site first, or set"
-            f" GERAFT_SITE to its identity, which is {first!r} for the site that has the default name, and one of"
-            f" {others[:10]} for the others. If this program is not a site, {remedy}"
+            f" GERAFT_SITE to its identity, one of {sorted(known)[:10]}.{owner} If this program is not a site, {remedy}"
         )
 
 

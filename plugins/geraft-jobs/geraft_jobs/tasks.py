@@ -166,7 +166,7 @@ class Tasks:
     def _find_records(self) -> Records:
         store, name = self._store.get(), self._name
         if name is None:
-            remedy = 'give its tasks a name, as in geraft_jobs.Tasks(store, name="shop")'
+            remedy = f'pass a name to geraft_jobs.Tasks: name="{NAME}" for the default queues, or a new one'
             name, self._check_site = name_for_site(store, NAME, remedy)
         return Records(store, name, *self._settings)
 

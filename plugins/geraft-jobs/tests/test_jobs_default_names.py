@@ -100,7 +100,7 @@ def test_script_works_with_the_only_site_and_must_name_one_of_several(monkeypatc
         return Tasks(store, **options).records.name
 
     assert [name_with(site) for site in ("", "shop", "", "blog", "shop")] == [*["tasks"] * 3, "tasks@blog", "tasks"]
-    with pytest.raises(ConfigError, match=r"set GERAFT_SITE .* 'shop' for the site that .*\['blog'\]"):
+    with pytest.raises(ConfigError, match=r"set GERAFT_SITE .* \['blog', 'shop'\]. The default name belongs to 'shop'"):
         name_with("")
     assert name_with("", name="tasks") == name_with("blog", name="tasks") == "tasks"
 
@@ -130,11 +130,12 @@ def test_worker_without_a_site_stops_when_a_second_site_appears(
         assert run.get(timeout_seconds=60) == "shop"
 
 
-def test_script_needs_no_site_unless_one_of_several_has_the_tasks() -> None:
+def test_script_is_refused_before_one_of_several_sites_has_tasks() -> None:
     store = MemoryCluster(Structures).object()
     store.dict(SITES).update({"key 1": "1", "key 2": "2"})
-    assert Tasks(store).records.name == "tasks"
-    store.dict(SITES).update({"name tasks:site": "1", "before 2": "1"})  # one site whose key has changed
+    with pytest.raises(ConfigError, match="set GERAFT_SITE"):
+        tasks_of(store)[1].later()
+    store.dict(SITES)["before 2"] = "1"  # one site whose key has changed
     assert Tasks(store).records.name == "tasks"
 
 
