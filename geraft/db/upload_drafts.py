@@ -40,7 +40,8 @@ class UploadDraft:
                 raise
             found = None
         self._old_id, self._replaces_any = found.id if found else "", "w" in mode
-        self.overwrites = found is not None and found.size > 0 and "a" not in mode
+        self._had_content = found is not None and found.size > 0
+        self.overwrites = self._had_content and "a" not in mode
         """Whether the draft replaces content. Only a `with` block may store it, as the writer may fail halfway."""
         old = None if "w" in mode else found
         self._copy = NamedTemporaryFile(delete=False)  # noqa: SIM115  # the exit of a forked child must not delete it
@@ -55,6 +56,9 @@ class UploadDraft:
         self.is_in_block: Callable[[], bool] = return_false
         """Returns whether a `with` block decides if the content is stored."""
         _unclosed[self] = None
+
+    def note_truncation(self) -> None:
+        self.overwrites = self._had_content
 
     def store(self) -> None:
         """Store the flushed content if it has changed. Raises the errors of Uploads._replace."""

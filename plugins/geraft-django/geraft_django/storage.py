@@ -195,6 +195,10 @@ class StoredFile(files.File):  # type: ignore[misc]
         self._check_block()
         return self._file
 
+    @file.setter
+    def file(self, file: Any) -> None:
+        self._file = file
+
     @property
     def closed(self) -> bool:
         return self._file is None or self._file.closed
@@ -210,7 +214,8 @@ class StoredFile(files.File):  # type: ignore[misc]
     def open(self, mode: str | None = None, **options: Any) -> files.File:
         """Open the file again if it is closed, and otherwise go to its start. Raises FileNotFoundError."""
         if not self.closed:
-            return super().open()
+            self._file.seek(0)
+            return self
         if self._draft is not None:  # close() has left it to the end of the block
             self._close(discard=False)
         self.mode = mode = mode or self.mode
@@ -230,6 +235,11 @@ class StoredFile(files.File):  # type: ignore[misc]
 
     def writelines(self, lines: Any) -> None:
         self.file.writelines(lines)
+
+    def truncate(self, size: int | None = None) -> Any:
+        if self._draft is not None:
+            self._draft.note_truncation()
+        return self.file.truncate(size)
 
     def flush(self) -> None:
         """Store the content so far, except within the file's `with` block."""
@@ -277,17 +287,30 @@ def _is_in_block(reference: weakref.ref[StoredFile]) -> bool:
     return (file := reference()) is not None and file._is_in_block
 
 
+def _set_block(field: FieldFile, *, is_in_block: bool) -> StoredFile | None:
+    """Tell a model's file, and its StoredFile if it has one, whether its block is under way. Returns the latter."""
+    field._is_in_block = is_in_block
+    if not isinstance(file := getattr(field, "_file", None), StoredFile):
+        return None
+    file._is_in_block = is_in_block
+    return file
+
+
+def _open_field_file(self: FieldFile, *arguments: Any, **options: Any) -> Any:
+    opened = _open_of_django(self, *arguments, **options)
+    if getattr(self, "_is_in_block", False):
+        _set_block(self, is_in_block=True)
+    return opened
+
+
 def _enter_field_file(self: FieldFile) -> Any:
-    if isinstance(file := getattr(self, "_file", None), StoredFile):
-        file._is_in_block = True
+    _set_block(self, is_in_block=True)
     return _enter_of_django(self)
 
 
 def _exit_field_file(self: FieldFile, kind: object, error: BaseException | None, traceback: object) -> Any:
     """End the `with` block of a model's file. Django's method calls `close` without passing the exception on."""
-    file = getattr(self, "_file", None)
-    if isinstance(file, StoredFile):
-        file._is_in_block = False
+    if (file := _set_block(self, is_in_block=False)) is not None:
         if error is not None and not _is_normal_end(error):
             file._keep_old_content(error)
         file._close(discard=False)
@@ -295,6 +318,7 @@ def _exit_field_file(self: FieldFile, kind: object, error: BaseException | None,
 
 
 request_finished.connect(store_dropped)
+_open_of_django, FieldFile.open = FieldFile.open, _open_field_file
 _enter_of_django, FieldFile.__enter__ = FieldFile.__enter__, _enter_field_file
 _exit_of_django, FieldFile.__exit__ = FieldFile.__exit__, _exit_field_file
 

@@ -277,6 +277,32 @@ def test_content_is_overwritten_only_in_the_block_of_the_file(storage: Any, mode
     assert gzip.decompress(content_of(storage, "a")) == b"new"
 
 
+def test_append_truncates_only_in_its_block(storage: Any) -> None:
+    storage.save("a", ContentFile("old"))
+    with pytest.raises(FileExistsError):
+        storage.open("a", "a").truncate(0)
+    assert content_of(storage, "a") == b"old"
+    with storage.open("a", "a") as file:
+        file.truncate(1)
+    assert content_of(storage, "a") == b"o"
+
+
+def test_file_of_a_model_is_opened_within_its_block_or_twice(storage: Any) -> None:
+    storage.save("a", ContentFile("old"))
+    with file_of_a_model(storage) as file:
+        file.open("w").write("new")
+    assert content_of(storage, "a") == b"new"
+    with file.open("w").open("w"):
+        file.write("newer")
+    assert content_of(storage, "a") == b"newer"
+
+
+def test_local_file_can_be_replaced_as_in_the_base_class(storage: Any) -> None:
+    with storage.open(storage.save("a", ContentFile("old"))) as file:
+        file.file = io.BytesIO(b"other")
+        assert file.read() == b"other"
+
+
 @pytest.mark.filterwarnings("ignore:.*never closed")
 def test_file_that_its_wrapper_leaves_open_is_stored_at_the_end_of_the_request(storage: Any) -> None:
     uploads = storage.uploads
