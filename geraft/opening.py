@@ -12,6 +12,7 @@ from typing import Any, Literal, overload
 import geraft.storage
 from geraft.app import AppHandle, RaftApp, handle_class
 from geraft.backups.settings import ContinuousBackup
+from geraft.common.tested_directory import refuse_tested_directory
 from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.names import check_id, checked_addresses, checked_members, is_loopback, join_address, split_address
@@ -195,6 +196,7 @@ def open(
         address = _free_address(storage, founders) if any_port and not (listen or advertise) else ""
         return make_node(storage, address) if address else None
 
+    refuse_tested_directory(directory)
     if not isinstance(config, Config | None):
         raise ConfigError(f"config must be a geraft.Config, not {config!r}")
     if backup is not None:

@@ -18,6 +18,7 @@ read_deadline.py      the time by which the query of another process must start
 scratch_directory.py  a temporary directory that a forked child does not delete
 signatures.py         signatures of functions whose annotations contain undefined names
 table_connection.py   one transaction around several writes of sqlite-utils
+tested_directory.py   keeps a site's tests from its real data directory
 this_process.py       the description of this process in errors
 time_limits.py        the short limits after which a delay counts as a failure
 urls.py               keeps the keys and passwords of URLs out of messages

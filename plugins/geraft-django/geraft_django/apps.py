@@ -95,3 +95,4 @@ def _setting_changed(setting: str, **_: Any) -> None:
         from geraft_django.opened import forget_store
 
         forget_store()
+        during_tests.close_site_directory()

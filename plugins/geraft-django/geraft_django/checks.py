@@ -23,7 +23,7 @@ from geraft.errors import ConfigError, GeraftError
 from geraft.frameworks.site_directory import check_directory
 from geraft.node.arguments import checked_arguments
 from geraft.sites import OWN_WRITES, PER_REQUEST, SETTING_NAMES, Site, SiteSettings, read_setting
-from geraft_django import conf
+from geraft_django import conf, during_tests
 from geraft_django.db import options
 from geraft_django.fills import batching_locations
 from geraft_django.options import SESSIONS_IN_A_CACHE, check_structures_for
@@ -41,6 +41,7 @@ LOCAL_BACKENDS = ("locmem.LocMemCache", *FILE_BACKENDS, "backends.sqlite3")
 
 def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
     """Check everything that needs no running node."""
+    during_tests.close_site_directory()  # Django's runner checks the site before its first test
     try:
         given = conf.read_settings()
     except ImproperlyConfigured as error:

@@ -5,13 +5,17 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import threading
 import time
 import traceback
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from geraft.errors import ConfigError
+from django.core.exceptions import ImproperlyConfigured
+
+from geraft.common.tested_directory import TESTED_DIRECTORY, refusal_of_tests
 from geraft.sites import NODE_FINDERS
 from geraft.threads.late_imports import late_import
 from geraft_django import conf
@@ -22,10 +26,9 @@ if TYPE_CHECKING:
 
 TEST_COMMANDS = ("test", "testserver")
 RUNNER_MODULES = ("_pytest.config", "_pytest.main", "unittest.loader", "unittest.suite")
-TESTED_DIRECTORY = "_GERAFT_TESTED_DIRECTORY"
-"""The variable by which tests keep the processes that they start from the site's data directory."""
 
 _is_loaded_for_tests = False
+_was_in_memory = False
 
 
 def note_loader(command: str) -> None:
@@ -35,30 +38,39 @@ def note_loader(command: str) -> None:
     command: the management command for which Django loads the apps, or "".
     """
     global _is_loaded_for_tests
-    # The callers decide, because a real worker may import a runner, and inherits the variables of one that starts it.
-    callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())}
-    if command in TEST_COMMANDS or not callers.isdisjoint(RUNNER_MODULES):
-        _is_loaded_for_tests = True
-        for site in conf.loaded_sites():
-            if site.directory and not conf.has_real_cluster_in_tests():
-                os.environ[TESTED_DIRECTORY] = os.path.realpath(site.directory)
+    _is_loaded_for_tests |= command in TEST_COMMANDS or _is_called_by_runner(sys._getframe())
+    close_site_directory()
 
 
 def is_cluster_in_memory() -> bool:
     """Return whether tests are running that have not asked for the real cluster. Each use of the store calls this."""
-    is_testing = _is_loaded_for_tests or ("unittest" in sys.modules and (_has_runner_started() or _is_test_script()))
-    return is_testing and not conf.has_real_cluster_in_tests()
+    global _was_in_memory
+    is_testing = _is_loaded_for_tests or _has_runner_started() or _is_in_runner()
+    is_in_memory = is_testing and not conf.has_real_cluster_in_tests()
+    if is_in_memory != _was_in_memory:
+        _was_in_memory = is_in_memory
+        closed = [os.path.realpath(site.directory) for site in conf.loaded_sites() if site.directory and is_in_memory]
+        os.environ[TESTED_DIRECTORY] = "".join(closed)
+    return is_in_memory
 
 
-def _is_test_script() -> bool:
-    """Return whether the main script has loaded the site itself, and runs unittest. A view may run unittest too."""
-    if not getattr(sys.modules.get("unittest.signals"), "_results", None):
+def close_site_directory() -> None:
+    """If tests are running, keep them and the processes that they start from the site's data directory."""
+    with suppress(ImproperlyConfigured):  # the checks and the first use report it
+        is_cluster_in_memory()
+
+
+def _is_called_by_runner(frame: FrameType) -> bool:
+    # The callers decide, because a real worker may import a runner, and inherits the variables of one that starts it.
+    return any(caller.f_globals.get("__name__") in RUNNER_MODULES for caller, _ in traceback.walk_stack(frame))
+
+
+def _is_in_runner() -> bool:
+    """Return whether the main thread is within pytest or unittest, which a script has called after loading the site."""
+    may_run_pytest = "pytest" in sys.modules and "PYTEST_VERSION" in os.environ
+    if not (may_run_pytest or getattr(sys.modules.get("unittest.signals"), "_results", None)):
         return False
-    unittest = sys.modules["unittest"]
-    return any(
-        one is unittest or (type(one) is type and issubclass(one, unittest.TestCase))
-        for one in list(vars(sys.modules["__main__"]).values())
-    )
+    return _is_called_by_runner(sys._current_frames().get(threading.main_thread().ident or 0) or sys._getframe())
 
 
 def _has_runner_started() -> bool:
@@ -88,13 +100,9 @@ def open_in_memory(visits: Visits) -> Any:
 
 
 def refuse_site_directory(directory: str) -> None:
-    """Raise ConfigError if a test, or a process that it has started, is about to reach the site's real node."""
-    is_tested = os.environ.get(TESTED_DIRECTORY) == os.path.realpath(directory) or is_cluster_in_memory()
-    if is_tested and conf.is_site_directory(directory) and not conf.has_real_cluster_in_tests():
-        raise ConfigError(
-            f"tests must not use the site's real node in {directory}: if they need a node, set"
-            ' GERAFT["REAL_CLUSTER_IN_TESTS"] = True, with a DIRECTORY for tests'
-        )
+    """Raise ConfigError if a test is about to reach the site's real node by its directory."""
+    if is_cluster_in_memory() and conf.is_site_directory(directory):
+        raise refusal_of_tests(directory)
 
 
 NODE_FINDERS.append(refuse_site_directory)

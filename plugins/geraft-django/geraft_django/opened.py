@@ -38,7 +38,6 @@ def _open() -> Any:
         from geraft.node.spawning import PREPARATIONS
 
     given = conf.read_settings()
-    during_tests.refuse_site_directory(given.directory)
     if os.environ.get(ENVIRONMENT_VARIABLE) and django.setup not in PREPARATIONS:
         PREPARATIONS.append(django.setup)  # the module of APP may import models
     urls = getattr(settings, "ROOT_URLCONF", None)  # each machine may have its own module of settings

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -124,12 +125,13 @@ sizes = [len(store().cache("django cache sessions")), len(store().dict("tasks:pe
 print(cache.get("price"), default_storage.exists("a"), *sizes)
 """
 PRICES = """
+from concurrent.futures import ThreadPoolExecutor
 from unittest import TestCase, main
 from django.core.cache import cache
 
 class Prices(TestCase):
     def test_price(self):
-        cache.set("price", 1)
+        ThreadPoolExecutor().submit(lambda: cache.set("price", 1)).result()
 """
 STARTING = """
 import os, subprocess, sys
@@ -137,7 +139,7 @@ from django.test import SimpleTestCase
 
 class Tests(SimpleTestCase):
     def test_process(self):
-        command = [sys.executable, "-c", "import django; django.setup()"]  # the app uses the store
+        command = [sys.executable, "-c", "import geraft_jobs; geraft_jobs.Tasks().store.names()"]
         done = subprocess.run(command, capture_output=True, text=True)
         self.assertEqual(done.returncode == 0, "REAL" in os.environ, done.stderr)
         self.assertEqual("REAL_CLUSTER_IN_TESTS" in done.stderr, "REAL" not in os.environ, done.stderr)
@@ -211,23 +213,29 @@ def test_tests_of_other_runners_start_no_node(python: Python, tmp_path: Path, ru
     ("script", "stored"),
     [
         ("import unittest; unittest.main('prices')", "None"),
-        ("from prices import Prices, main; main()", "None"),
-        ("import prices; prices.main(prices, exit=False)", "1"),
+        ("import pytest; raise SystemExit(pytest.main(['prices.py']))", "None"),
+        ("import prices; kept = prices.main(prices, exit=False); prices.cache.add('price', 2)", "2"),
     ],
-    ids=["imports unittest", "has tests", "is no test script"],
+    ids=["unittest", "pytest", "goes on afterwards"],
 )
-def test_script_that_runs_unittest_is_a_test(python: Python, tmp_path: Path, script: str, stored: str) -> None:
+def test_script_is_a_test_while_it_calls_a_runner(python: Python, tmp_path: Path, script: str, stored: str) -> None:
     (tmp_path / "code" / "prices.py").write_text(PRICES)
-    python("-c", f"import django; django.setup(); {script}")
+    python("-c", f"import django; django.setup(); {script}", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
     assert python("-m", "django", "shell", "--command", REPORT).splitlines()[-1].split()[0] == stored
 
 
 @pytest.mark.slow
 def test_process_of_a_test_is_refused_only_the_directory_of_the_site(python: Python, tmp_path: Path) -> None:
     (tmp_path / "code" / "starting.py").write_text(STARTING)
-    python("-m", "django", "test", "starting", OTHER=str(tmp_path / "other"))
+    python = partial(
+        python, OTHER=str(tmp_path / "other"), GERAFT_LISTEN="", GERAFT_MEMBERS=f"n1={free_addresses(1)[0]}"
+    )
+    python("-m", "django", "test", "starting")
+    (tmp_path / "code" / "early.py").write_text(EARLY.replace("def ready", "def unused"))
+    script = "import django.test.runner as r, django; django.setup(); exit(r.DiscoverRunner().run_tests(['starting']))"
+    python("-c", script)
     assert os.listdir(tmp_path / "n1") == []
-    python("-m", "django", "test", "starting", REAL="1", OTHER=str(tmp_path / "other"))
+    python("-m", "django", "test", "starting", REAL="1")
     assert os.listdir(tmp_path / "n1") != []
 
 
