@@ -27,6 +27,7 @@ urls           a health check for this node
 tasks          GeraftTasks, a backend for the tasks of Django 6
 test           GeraftTestMixin: a cluster in memory, rolled back after each test
 during_tests   the cluster in memory for tests without that mixin
+runner_starts  notices that a script starts pytest or unittest
 own_databases  the names of the site's databases, as defaults for its commands
 management     manage.py geraft, geraft_worker, geraft_import_media and geraft_export_media
 """

@@ -20,6 +20,7 @@ from geraft.sites import NODE_FINDERS
 from geraft.threads.late_imports import late_import
 from geraft_django import conf
 from geraft_django.options import check_structures_for
+from geraft_django.runner_starts import watch_runners
 
 if TYPE_CHECKING:
     from geraft.web import Visits
@@ -40,6 +41,8 @@ def note_loader(command: str) -> None:
     global _is_loaded_for_tests
     _is_loaded_for_tests |= command in TEST_COMMANDS or _is_called_by_runner(sys._getframe())
     close_site_directory()
+    if not _is_loaded_for_tests:
+        watch_runners(close_site_directory)
 
 
 def is_cluster_in_memory() -> bool:

@@ -240,6 +240,34 @@ def test_process_of_a_test_is_refused_only_the_directory_of_the_site(python: Pyt
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "script",
+    [
+        "import unittest; django.setup(); unittest.main('starting')",
+        "django.setup(); import sys; assert 'unittest' not in sys.modules; import unittest; unittest.main('starting')",
+        "import pytest; django.setup(); exit(pytest.main(['starting.py']))",
+    ],
+    ids=["unittest", "unittest imported later", "pytest"],
+)
+def test_process_is_refused_before_the_tests_of_a_script_use_geraft(
+    python: Python, tmp_path: Path, script: str
+) -> None:
+    (tmp_path / "code" / "starting.py").write_text(STARTING)
+    (tmp_path / "code" / "early.py").write_text(EARLY.replace("def ready", "def unused"))
+    node = {"GERAFT_LISTEN": "", "GERAFT_MEMBERS": f"n1={free_addresses(1)[0]}", "OTHER": str(tmp_path / "other")}
+    python("-c", f"import django; {script}", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", **node)
+    assert os.listdir(tmp_path / "n1") == []
+
+
+@pytest.mark.slow
+def test_script_opens_the_directory_after_its_tests(python: Python, tmp_path: Path) -> None:
+    (tmp_path / "code" / "prices.py").write_text(PRICES)
+    script = "prices.main(prices, exit=False); geraft.open(os.environ['GERAFT_DIRECTORY'], Structures, role='attach')"
+    imports = "import django, geraft, os, prices; from geraft.structures import Structures"
+    python("-c", f"{imports}; django.setup(); {script}")
+
+
+@pytest.mark.slow
 def test_tests_of_a_state_machine_start_no_node(python: Python, tmp_path: Path) -> None:
     (tmp_path / "code" / "settings.py").write_text(
         'INSTALLED_APPS, GERAFT = ["geraft_django"], {"APP": "machine.Echo"}'
